@@ -83,9 +83,11 @@ class Feature:
     # -- a request is received --------------------------------------------------------------------
 
     def on_route_header_without_our_signature(self, request: Any) -> None:
-        """Handle a request whose Route header lacks a valid entry of this server. The server signs
-        its Record-Route entries, and none of the request's Route entries has a signature that
-        matches its dialog.
+        """Handle a request that has no Route entry with a valid signature of this server.
+
+        The server signs its Record-Route entries, so such a request has not proved that it belongs
+        to a dialog routed here. A feature may recognise it by other means, for example as coming
+        from a peer node.
         """
 
     def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:

@@ -104,11 +104,11 @@ class PendingOperations:
         self.count = 0
 
     def try_add_with_timeout(self, pending: PendingResult, timeout_s: float, now: float) -> bool:
-        """Register an asynchronous operation and give it a timeout of `timeout_s`.
+        """Register an asynchronous operation, and let it time out after about `timeout_s` seconds.
 
-        If too many operations are pending already, complete this one at once as timed out and
-        return False. The timeout is rounded, because the timers keep one queue per distinct
-        duration.
+        Return False if too many operations are pending already; `pending` then completes at once as
+        timed out. The timeout is rounded with `rounded_timeout_s`, because each distinct duration
+        needs its own timer queue.
         """
         if self.count >= MAX_PENDING_POLICY_LOOKUPS:
             self.counters.add(ASYNC_LOOKUPS_REJECTED, 1)

@@ -1,12 +1,12 @@
 """Caller identity and privacy (RFC 3323, RFC 3325).
 
-Identity headers name the caller to trusted peers. An anonymous caller has an anonymous From and
-identifies itself only to its own provider. The older Remote-Party-ID has its own privacy parameter
+An anonymous caller has an anonymous From, and names itself only to its own provider, in identity
+headers such as P-Asserted-Identity. The older Remote-Party-ID header has its own privacy parameter
 (draft-ietf-sip-privacy-04).
 
-For an initial request, the policy knows whether the destination is a phone. For in-dialog requests
-and all responses, a withheld identity is passed only to gateways and to hosts in the `address`
-table (RFC 3325 §7).
+In in-dialog requests and all responses, a withheld identity is passed only to gateways and to hosts
+in the `address` table (RFC 3325 §7). For an initial request the decision depends on the policy,
+which knows whether the destination is a phone.
 """
 
 from __future__ import annotations

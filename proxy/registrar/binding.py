@@ -63,7 +63,9 @@ class LocationErrorCounts:
 @cython.cclass
 class Binding:
     """One registered contact of an address of record (AoR), with its expiry, Call-ID, CSeq, Path
-    and source address. See rule R8 in ARCHITECTURE.md.
+    and source address.
+
+    All bindings of an AoR are stored together in one location record (rule R8 in ARCHITECTURE.md).
     """
 
     def __init__(self, contact: bytes, call_id: bytes = b"", cseq: int = 0) -> None:

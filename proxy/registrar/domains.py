@@ -1,8 +1,8 @@
 """The local domains and addresses, and the mapping from URIs to AoR keys.
 
-A user is the same user under any name of this server. A URI with one of our IP addresses refers to
-the first domain. If domains do not have separate users, a user who is not registered in one domain
-is looked up in the others.
+A URI with one of our IP addresses refers to the first domain, so that alice@192.0.2.1 and
+alice@example.org have the same bindings. If all domains share their users (`has_per_domain_users`
+is False), a user who is not registered in one domain is looked up in the others.
 """
 
 from __future__ import annotations

@@ -221,10 +221,10 @@ def _feature_caps_lines(providers: tuple[bytes, ...], with_pnsreg: bool) -> byte
 def find_push_binding(
     bindings: list[Binding], contact: ContactValue, token: bytes
 ) -> Binding | None:
-    """Return the binding that has this push token, or None.
+    """Return the binding that has the push token `token`, or None.
 
-    If `token` is empty, return the binding with any push token and the same +sip.instance as
-    `contact`.
+    If `token` is empty, the phone is recognised by the +sip.instance of `contact` instead. Only
+    bindings that have a push token are considered.
     """
     for binding in bindings:
         stored_token = binding.extension_fields.get(PUSH_TOKEN_FIELD)

@@ -1,27 +1,29 @@
-"""Merging of an AoR's bindings between cluster nodes. The result has the bindings of both nodes,
-each in its newer version (rule R11 in ARCHITECTURE.md).
+"""Merging of an AoR's bindings between cluster nodes.
 
-A location record (table 1) is replicated as it is stored (`proxy/registrar/layout.py`). Two
-bindings are the same if they have the same nonzero reg-id and the same instance, ignoring case;
-otherwise if their contacts are byte for byte equal.
+The result has the bindings of both nodes, each in its newer version (rule R11 in ARCHITECTURE.md).
+A location record is replicated in the format in which it is stored (table 1; see
+`proxy/registrar/layout.py`). Two bindings are the same if they have the same nonzero reg-id and the
+same instance, ignoring case; otherwise if their contacts are byte for byte equal.
 
-A removed binding stays as a tombstone. It has the flag `TOMBSTONE_FLAG` (0x8000), expiry 1 so that
-it never looks live, only the strings that identify it, and the version of the removal. A tombstone
-is also created for a contact that the node does not know. The newest 64 per AoR are kept. `Contact:
-*` and `ul_rm` create a tombstone with the contact `*`, which removes all bindings with a lower
-version, including those known only to other nodes.
+A removed binding stays as a tombstone, even if this node never knew the contact. A tombstone has
+the flag `TOMBSTONE_FLAG` (0x8000), the expiry time 1 so that it never looks live, only the strings
+that identify the binding, and the version of the removal. The newest 64 per AoR are kept. `Contact:
+*` and the `ul_rm` command create a tombstone with the contact `*`, which removes all bindings with
+a lower version, including those known only to other nodes.
 
-Most REGISTERs are refreshes, so most location records in DATA frames are *delta records*: format 2,
-their own total length, the binding headers, and a `u64` hash in place of the strings. The receiver
-fills in the strings of its own record if that has the same number of bindings and the same hash.
-Otherwise it rejects the frame and requests a retransmission, which uses full records. A node may
-send a delta record only on first transmission, to a synced peer, and if it was the last node to
-send the record's strings with that hash.
+Most REGISTERs are refreshes, which change no strings. The replication protocol's DATA frames
+therefore mostly carry *delta records* (format 2), which consist of their total length, the binding
+headers, and a `u64` hash in place of the strings. The receiver takes the strings from its own
+record if that has the same number of bindings and the same hash. Otherwise it rejects the frame and
+requests a retransmission, which uses full records. A node may send a delta record only on first
+transmission, to a synced peer, and if it was the last node to send the record's strings with that
+hash.
 
-Of two states of a binding the higher version wins, then the higher origin, then the tombstone, then
-the higher bytes. The merged record is the union of both, minus whatever has a lower version (then
-origin) than a `*` tombstone. Merging is commutative, associative and idempotent: see
-`tests/unit/registrar/test_replica.py` and `tests/unit/cluster/test_merge.py`.
+If both nodes have a binding, the copy with the higher version wins. Ties go to the higher origin
+node ID, then to a tombstone over a live binding, and finally to the copy that is bytewise greater.
+Bindings with a lower version (then origin) than a `*` tombstone are left out. Merging is
+commutative, associative and idempotent: see `tests/unit/registrar/test_replica.py` and
+`tests/unit/cluster/test_merge.py`.
 """
 
 from __future__ import annotations

@@ -12,12 +12,13 @@ A tombstone can be dropped when either condition holds:
 1. Every binding that it could delete has expired. Its age must exceed the sum of
    `ClusterTimers.max_replicated_record_lifetime_s` (the longest registration, 7200 s), the grace
    time and twice `max_clock_lead_ms` (the permitted clock skew).
-2. Every node has it, and it is ten minutes old, so that no earlier frame can still be
+2. Every node has it, and it is ten minutes old, so that no earlier replication frame can still be
    in flight. Each node's heartbeat reports the time up to which its changes have
    reached all nodes; `max_clock_lead_ms` is subtracted from that time.
 
-Ended calls, which are numerous on a busy node, need only the second condition, without the ten
-minutes. Every node that could send an older state of the call has confirmed the newer one.
+The dialog table has tombstones too, for ended calls. These are numerous, so they are dropped as
+soon as every node has them, without the ten minutes. That is safe because every node that could
+send an older state of the call has confirmed the newer one.
 
 Tombstone-only location records may fill a quarter of the table, provided that a sixteenth of the
 table stays free (`TombstoneCollector`). Beyond that they are dropped as soon as every node has
