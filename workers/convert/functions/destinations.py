@@ -87,9 +87,7 @@ def report_that_ack_ignores_destination(
     """Add a note to the conversion report if the original script would also apply this change of
     destination to the ACK for a 2xx, which sipherd does not do.
     """
-    if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.may_have_request_fact(
-        Fact.ACK_TAKES_SAME_PATH
-    ):
+    if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.statement in scope.ack_path:
         scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION, severity)
 
 

@@ -57,7 +57,6 @@ class Fact(StrEnum):
     NEXT_HOP_FROM_LOOSE_ROUTE = "loose_route() has made a further Route the next hop"
     DOMAIN_TESTED = "the script has tested whether a domain is local"
     MSG_APPLY_CHANGES_CALLED = "msg_apply_changes() has run"
-    ACK_TAKES_SAME_PATH = "the original routes the ACK for a 2xx along this path too"
 
 
 RequestFacts = frozenset[str]
@@ -186,7 +185,7 @@ REQUEST_ARRIVAL_STATE: Final = FlowState(
             IN_DIALOG_REQUESTS_MASK >> 1,
         ),
         (
-            frozenset({Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.ACK_TAKES_SAME_PATH}),
+            frozenset({Fact.NOT_YET_REPLIED_OR_RELAYED}),
             IN_DIALOG_REQUESTS_MASK,
         ),
     ]
@@ -237,8 +236,6 @@ def narrow_state_by_condition(
     if methods is not None:
         mask = sum(_METHOD_MASKS.get(item, 0) for item in methods)
         is_uncommon = bool(methods - {*TRACKED_SIP_METHODS, "ACK", "CANCEL"})
-        if ("ACK" in methods) != test_result:
-            state_before = state_before.with_facts(removed=[Fact.ACK_TAKES_SAME_PATH])
         return state_before.restricted_to_request_types(
             mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
         )
@@ -247,9 +244,7 @@ def narrow_state_by_condition(
             IN_DIALOG_REQUESTS_MASK if test_result else ~IN_DIALOG_REQUESTS_MASK
         )
     if isinstance(test, Call) and test.name in _LOOSE_ROUTE_FUNCTIONS and not test_result:
-        return state_before.with_facts(
-            removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE, Fact.ACK_TAKES_SAME_PATH]
-        )  # an ACK has a Route
+        return state_before.with_facts(removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return narrow_state_by_condition(state_before, test.operand, not test_result, defines)
     if isinstance(test, BinaryOperation) and test.operator == "!=":

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from keyword import kwlist
 from typing import Any, Final, TypeVar
 
+from workers.convert.language.ack_path import AckPath
 from workers.convert.language.flow_state import (
     REQUEST_ARRIVAL_STATE,
     UNREACHABLE_CODE_STATE,
@@ -210,6 +211,7 @@ class TranslationScope:
         self.route_blocks = route_blocks
         self.script = script
         self.defines = script.defines
+        self.ack_path: AckPath = last.ack_path if last else AckPath(route_blocks, script.defines)
         self.source_location_by_line = source_location_by_line
         self.report = report
         self.function_name_by_route: dict[tuple[str, str], str] = (
@@ -586,5 +588,6 @@ RESERVED_PYTHON_NAMES: Final = frozenset(
         " on_failure on_reply on_branch destination branches gateway gateways resource"
         " relay_options lookup_result socket failure attempts first_target last_target first_socket"
         " first_attempt is_serial drop_branch relayed follows_route reply_headers media contact"
+        " branch_count dialled_uri uri_gateway"
     )
 ).union(SOURCE_BY_HELPER_FUNCTION, IMPORT_LINE_BY_NAME, kwlist, dir(builtins))
