@@ -14,6 +14,10 @@ resource agent and configuration files. Requires Debian's pacemaker, crmsh, coro
 resource-agents, keepalived, nftables and mariadb-server. Prints one JSON line per event with the
 longest outage and the lost calls and registrations.
 
+The event "link cut" ends during the split brain, in which a phone that has just registered with one
+node is unknown to the other. In the layouts with a database per node, it can therefore report lost
+registrations. "link back" checks that none is lost once the nodes have rejoined.
+
 Exit status: 1 if anything was lost, 77 if namespaces are not permitted.
 """
 
