@@ -364,7 +364,7 @@ def main() -> int:
         agreement_text = "never" if result["equal_s"] is None else f"{result['equal_s']:.1f} s"
         print(
             f"{name:22} {result['acknowledged']:12} {result['lost']:5} {result['resurrected']:11}"
-            f" {agreement_text:>7}{'' if passes_all_checks(result) else '  NOT WELL'}"
+            f" {agreement_text:>7}{'' if passes_all_checks(result) else '  FAILED'}"
         )
     return 0 if all(map(passes_all_checks, results.values())) else 1
 

@@ -196,7 +196,7 @@ class GaleraCluster:
         deadline = time.monotonic() + SYNC_TIMEOUT_S
         for node in self.nodes:
             while node.wsrep_status("local_recv_queue") not in {"0", ""}:
-                assert time.monotonic() < deadline, "a server of the cluster does not catch up"
+                assert time.monotonic() < deadline, "a Galera node does not catch up"
                 time.sleep(0.05)
 
     def stop(self) -> None:
@@ -206,10 +206,6 @@ class GaleraCluster:
             self.haproxy_process.wait()
         for node in self.nodes:
             node.stop()
-
-
-# reads and writes wait for earlier commits
-WSREP_SYNC_WAIT_SQL = "SET%20SESSION%20wsrep_sync_wait=3"
 
 
 def are_galera_tools_installed() -> bool:
