@@ -600,6 +600,25 @@ class Request(ProxyRequest, Server):
                     return
         self.send_response(result.status, result.reason, result.headers, b"")
 
+    def _save_without_response(self) -> bool:
+        """Store a REGISTER's bindings, and leave the response to the policy. Return False if they
+        were not stored.
+        """
+        if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
+            raise self.missing_await_error()
+        worker = self.worker
+        if worker.features.hooks_for_save_registration:
+            raise RuntimeError('save(respond=False) does not work in the storage mode "sql-only"')
+        if self.final_status >= 300:
+            return False
+        socket = worker.server_identity.listeners[self.listener].hostport_with_uri_params
+        result = worker.registrar.save(self.message, self.source, socket, worker.wall_ms)
+        is_accepted: bool = 200 <= result.status < 300
+        if self.source.flow and is_accepted and worker.open_connection_tables is not None:
+            worker.open_connection_tables.mark_registered(self.source.flow)
+        worker.counters.add(REGISTERS_ACCEPTED if is_accepted else REGISTERS_REJECTED, 1)
+        return is_accepted
+
     def follow(
         self, outcome: Outcome | GatewayResult, at_most: int = 5
     ) -> Awaitable[Outcome | GatewayResult]:

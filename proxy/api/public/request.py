@@ -295,16 +295,25 @@ class Request(RequestEditor):
         """
         self._request.reply(status, reason, header_lines(headers), body)
 
-    def save(self) -> bool:
+    def save(self, *, respond: bool = True) -> bool:
         """Store the bindings of a REGISTER and send the response (RFC 3261 §10.3).
+
+        Args:
+            respond: If False, the handler must respond or relay the REGISTER itself. Nothing then
+                waits until a database has the bindings.
 
         Returns:
             False if the REGISTER was rejected. True also if the response waits for a database.
+
+        Raises:
+            RuntimeError: `respond` is False in the storage mode "sql-only".
 
         Example:
             if await request.authorize():
                 request.save()
         """
+        if not respond:
+            return self._request._save_without_response()
         self._request.save()
         return self._request.final_status < 300
 
