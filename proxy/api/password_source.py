@@ -1,8 +1,8 @@
-"""Password lookup through the policy's `find_password` instead of the `subscriber` table.
+"""Password lookup through the policy's `@password_source` handler instead of the database.
 
-`find_password` is treated like the database. It is called only for credentials with a valid nonce.
-Requests that wait for the same password share one call. Its result is cached for as long as a
-database result.
+The handler, called `find_password` internally, replaces the `subscriber` table. It is called only
+for credentials with a valid nonce. Requests that wait for the same password share one call. The
+result is cached for as long as a database result.
 
 A LookupError or OSError marks the password source as down. Any other exception fails only that
 query, because a username from the network may have caused it.
@@ -53,8 +53,10 @@ class PolicyPasswordSource:
     def send_user_query(
         self, kind: bytes, fields: list[ColumnValue], pending: PendingResult
     ) -> None:
-        """Look up a user's password with the policy's password source if it has one; pass any other
-        query to the database.
+        """Send a user query to the policy's `@password_source` handler or to the database.
+
+        The handler, if the policy has one, gets only the queries for passwords. `kind` names the
+        query, `fields` are its parameters, and `pending` receives the result.
         """
         find_password: PasswordSourceHandler | None = self._worker.features[
             PolicyServices

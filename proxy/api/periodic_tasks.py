@@ -14,13 +14,13 @@ from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 
 
 class PeriodicJobs:
-    """The scheduler that checks every second which of the policy's periodic jobs are due.
+    """Checks every second which of the policy's periodic (`@every`) jobs are due, and runs them.
 
-    The first worker on the node that finds a job due runs it.
+    Every worker has such a scheduler, and the first one on the node that finds a job due runs it.
 
-    The callback `is_process_alive` takes a row number of the process table and tells whether that
-    process is alive. The callback `is_active_for_tag` tells whether this node is active for a
-    sharing tag.
+    Args:
+        is_process_alive: Tells whether a process, given by its row in the process table, is alive.
+        is_active_for_tag: Tells whether this node is active for a sharing tag.
     """
 
     def __init__(
@@ -73,8 +73,10 @@ class PeriodicJobRun(Task):
         self._reference_keeping_policy_loaded = job.__globals__.get("on_request")
 
     def resume(self, pending: PendingResult) -> None:
-        """Resume the periodic job after the awaited operation `pending` has completed. The job may
-        start only a limited number of operations without waiting, and that count restarts here.
+        """Continue the periodic job after the operation `pending` has completed.
+
+        A job may start only a limited number of operations in a row without awaiting one. If the
+        job was awaiting `pending`, counting toward that limit starts again.
         """
         if pending is self.awaited_operation:
             self._async_operations_before_resume = self.operation_count

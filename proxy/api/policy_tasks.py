@@ -28,7 +28,10 @@ class PolicyEventHandlers:
         self._pending_on_start_handlers, self._handlers_by_event = on_start, on_event
 
     def run_start_handlers(self) -> None:
-        """Start the `on_start` handlers, unless they have run since they were set."""
+        """Start the current policy's `on_start` handlers.
+
+        They run only once per loaded policy; further calls do nothing.
+        """
         handlers, self._pending_on_start_handlers = self._pending_on_start_handlers, ()
         for handler in handlers:
             RunningEventHandler(self._worker, handler.__name__).start(handler)

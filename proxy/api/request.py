@@ -158,7 +158,9 @@ class Request(ProxyRequest, Server):
 
     @property
     def behind_nat(self) -> bool:
-        """True if the sender is behind NAT: it advertises another address than its source."""
+        """True if the sender is behind NAT: its Via or Contact address differs from the source
+        address.
+        """
         contacts = parse_contacts(self.message.headers(CONTACT))
         return is_behind_nat(self.message, self.source, contacts)
 
@@ -277,9 +279,10 @@ class Request(ProxyRequest, Server):
     def create_dialog(self, flags: str = "", timeout: int = 0, tag: StrOrBytes = "") -> bool:
         """Track the dialog that this INVITE creates; return False if the dialog table is full.
 
-        `flags` are those of OpenSIPS. `timeout` is the maximum call duration in seconds and
-        overrides `[dialog] default_timeout`. `tag` is the call's sharing tag, which
-        overrides `[dialog] sharing_tag`.
+        Args:
+            flags: The flag letters of OpenSIPS' `create_dialog()`, which docs/dialogs.md explains.
+            timeout: The maximum call duration in seconds; by default `[dialog] default_timeout`.
+            tag: The call's sharing tag; by default `[dialog] sharing_tag`.
         """
         return track_call(self, flags, timeout, tag)
 
@@ -326,10 +329,10 @@ class Request(ProxyRequest, Server):
         return remove_from_profile(self, name, value)
 
     def watch(self, strangers: bool = False) -> Awaitable[bool]:
-        """Handle a BLF or presence SUBSCRIBE for a local user. The awaited result is False if the
-        request is no such SUBSCRIBE.
+        """Accept or reject a BLF or presence SUBSCRIBE for a local user.
 
-        Only users of the same domain may subscribe, unless `strangers` is set.
+        The awaited result is False if this is any other kind of request. Only users of the same
+        domain may subscribe, unless `strangers` also allows subscribers from outside that domain.
         """
         return MustAwaitWrapper("watch", handle_blf_subscribe(self, strangers))
 
@@ -396,19 +399,21 @@ class Request(ProxyRequest, Server):
         music: StrOrBytes = "",
         renegotiate: bool = False,
     ) -> Awaitable[Request | None]:
-        """Perform a call transfer on this server instead of relaying the in-dialog REFER. Await the
-        result to get the new INVITE to the transfer target.
+        """Perform a call transfer on this server instead of relaying the in-dialog REFER.
 
-        That INVITE needs no authentication and is billed to the transferor. The result is None if
-        the REFER was rejected or needs no new INVITE. With `on_leave="cancel"` the new call is
-        cancelled if the transferor hangs up before it is answered.
+        Args:
+            on_leave: With "cancel", the new call is cancelled if the transferor hangs up before it
+                is answered.
+            notify: Which NOTIFYs the transferor gets: all "progress"; only the "result", for phones
+                that treat ringing as success; or "never", with an immediate BYE.
+            music: The URI of a music-on-hold server for the transferee, or "hold".
+            renegotiate: Ask the transferee for a new SDP offer once the target has answered, or at
+                once if the transferee is sent to a media server.
 
-        `notify` selects the transferor's NOTIFYs: all "progress"; only the "result", for phones
-        that treat ringing as success; or "never", with an immediate BYE.
-
-        `music` is the URI of a music-on-hold server for the transferee, or "hold". With
-        `renegotiate` the transferee makes a new SDP offer once the target has answered, or at once
-        if it is sent to a media server.
+        Returns:
+            An awaitable for the new INVITE to the transfer target. That INVITE needs no
+            authentication and is billed to the transferor. The result is None if the REFER was
+            rejected or needs no new INVITE.
         """
         return MustAwaitWrapper(
             "transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate)
@@ -557,8 +562,9 @@ class Request(ProxyRequest, Server):
         auth.challenge(self, as_registrar, realm_bytes, False)
 
     def alias_lookup(self) -> Awaitable[bool]:
-        """Replace an alias (`dbaliases`) in the Request-URI with its user; False if not an
-        alias.
+        """If the Request-URI is an alias in the `dbaliases` table, replace it with the real user.
+
+        The awaited result is False if it is not an alias.
         """
         return MustAwaitWrapper("alias_lookup", self._alias_lookup())
 
@@ -763,9 +769,9 @@ def try_authenticate_fast(
 ) -> Any:
     """Try to check a request's digest credentials at once, without a database lookup.
 
-    This is the fast path of `authorize`. Return the user if the credentials are accepted. Return
-    None if the request had no credentials and was challenged. Return `NotImplemented` if
-    `authenticate` must decide.
+    This is the fast path of `Request.authorize`. Return the user if the credentials are accepted,
+    and None if the request had no credentials and was challenged. Return `NotImplemented` in all
+    other cases, which need the full check in `authenticate`.
     """
     request.has_unawaited_authorize = False
     auth = request.worker.features.get(Authentication)
@@ -789,7 +795,10 @@ def try_authenticate_fast(
 def _make_authorize_awaitable(
     request: Request, realm: bytes | None, www: bool | None, check_user: bool
 ) -> AuthorizeAwaitable:
-    """Create an `AuthorizeAwaitable` without the overhead of calling the class."""
+    """Create the awaitable that `Request.authorize` returns.
+
+    It uses `__new__` and sets the fields directly, which is faster than calling the class.
+    """
     awaitable = AuthorizeAwaitable.__new__(AuthorizeAwaitable)
     awaitable.request = request
     awaitable.realm = realm

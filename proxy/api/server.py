@@ -154,7 +154,7 @@ class Server(_Runner):
     ) -> Awaitable[SqlChange]:
         """Run an SQL write on the [storage] databases; await it for the `SqlChange`.
 
-        Values are bound as in `sql_query`.
+        Each `:name` in the statement is bound to the keyword argument of that name.
         """
         if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
@@ -208,7 +208,7 @@ class Server(_Runner):
         """Send an out-of-dialog request; await it for the `SendResult`.
 
         A request for a local user goes to all registered contacts. `headers` are complete lines,
-        including CRLF.
+        including CRLF. `caller` is the From URI, by default this server's.
         """
         sender = (
             b"sip:" + self.worker.server_identity.default_host
@@ -262,4 +262,6 @@ class Server(_Runner):
 
 
 class Task(Server, PolicyRunner):
-    """One run of a policy function that has no request, such as a periodic job."""
+    """One run of a policy handler that is not triggered by a SIP request, such as a periodic
+    job.
+    """

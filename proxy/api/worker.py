@@ -33,8 +33,10 @@ def create_worker_context(
     resolve: NextHopResolver,
     timer_c: float,
 ) -> WorkerContext:
-    """Create a worker's `WorkerContext` with only the features that are always enabled. The calling
-    code then adds the configured ones.
+    """Create a worker's `WorkerContext` with only the features that are always enabled.
+
+    The calling code then adds the configured features. `layer` is the transaction layer, `rules`
+    are the registrar's settings, and `timer_c` is Timer C (RFC 3261 §16.6).
     """
     worker = WorkerContext(
         layer, signer, identity, location, rules, counters, log, resolve, timer_c, Request

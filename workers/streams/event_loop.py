@@ -1,7 +1,8 @@
-"""The non-blocking event loop of a streams process: read, dispatch and write.
+"""The non-blocking event loop of a process that owns TCP, TLS and WebSocket connections.
 
-Complete messages go to the inbox of the worker that owns the call. Messages from workers arrive in
-this process's own inbox. A slow, idle or hostile connection can use up only its own limits.
+Each complete SIP message goes to the inbox (message queue) of the worker that owns the call.
+Outgoing messages from workers arrive in this process's own inbox. Limits apply per connection, so
+that a slow, idle or hostile peer cannot starve the others.
 """
 
 from __future__ import annotations
@@ -324,7 +325,11 @@ class StreamLoop(OpenConnections):
         )
 
     def _on_framing_error(self, connection: StreamConnection, framing_error: BadMessage) -> None:
-        """Send an error response for a framing error if possible, and close the connection."""
+        """Close a connection whose input cannot be split into SIP messages.
+
+        If the headers of the bad message are complete, an error response is sent first where
+        possible.
+        """
         partial = bytes(connection.framer.partial_message or b"")
         response = (
             build_parse_error_response(partial, framing_error, connection.peer_address)

@@ -125,7 +125,11 @@ class OpenConnections(ConnectionCallbacks):
     def add_connection(
         self, fd: int, listener: StreamListener, peer: Address, is_outbound: bool
     ) -> StreamConnection | None:
-        """Register a new connection; close it and return None if a limit is exceeded."""
+        """Register the new socket `fd` as a connection, and return the connection.
+
+        If the total or the per-address connection limit is reached, close the socket and return
+        None.
+        """
         source_key = source_key_from_sockaddr(peer.sockaddr)
         if self.connection_limiter.is_full or not self.connection_limiter.try_admit(source_key):
             self.counters.add(counter_ids.CONNECTIONS_REJECTED, 1)
@@ -220,8 +224,9 @@ class OpenConnections(ConnectionCallbacks):
     def find_or_connect(self, sockaddr: bytes, listener: int) -> StreamConnection | None:
         """Return the connection on which to send to the destination `sockaddr`.
 
-        If the destination has a flow ID, return that flow's connection, or None if it has closed.
-        Otherwise connect to the address if necessary.
+        `sockaddr` may end in a flow ID, which identifies one particular connection. Only that
+        connection is then returned, or None if it has closed. Without a flow ID, a connection to
+        the address is reused or opened.
         """
         flow = _flow_id_from_sockaddr(sockaddr)
         if not flow:
@@ -257,9 +262,10 @@ class OpenConnections(ConnectionCallbacks):
     def connect_for_response(
         self, response: bytes, sockaddr: bytes, listener: int
     ) -> StreamConnection | None:
-        """Find or open a connection for a response whose request's connection has closed.
+        """Find or open a connection for a response after the request's connection has closed.
 
-        See RFC 3261 §18.2.2.
+        The destination is derived from the response's Via and from `sockaddr`, the peer of the
+        closed connection (RFC 3261 §18.2.2). Return None if no connection can be made.
         """
         destination = response_address_for_closed_flow(response, address_from_sockaddr(sockaddr))
         return None if destination is None else self.find_or_connect(destination.sockaddr, listener)
@@ -382,7 +388,10 @@ class OpenConnections(ConnectionCallbacks):
 
 
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:
-    """Return the flow ID appended to a sockaddr (see `Address`), or 0 if there is none."""
+    """Return the flow ID that is appended to a raw socket address, or 0 if there is none.
+
+    A flow ID identifies one TCP, TLS or WebSocket connection; see `Address`.
+    """
     p = sockaddr
     offset = 17 if p[0] == _IPV4_FAMILY else 29
     return word_at(p, offset) if len(sockaddr) >= offset + 8 else 0

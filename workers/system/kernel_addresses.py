@@ -114,7 +114,8 @@ class LocalAddressTable:
     def feed_netlink_datagram(self, data: bytes) -> bool:
         """Update the table from one netlink datagram.
 
-        Return True if the caller must now send the next request from `build_dump_request()`.
+        Return True if a kernel listing has ended and another is needed. The request from
+        `build_dump_request()` must then be sent to the kernel.
         """
         has_more = False
         offset = 0

@@ -30,8 +30,11 @@ def set_memory_limit(megabytes: int) -> None:
 
 
 def _release_free_memory(padding: int) -> int:
-    """Release the unused memory of the Python object allocator and of malloc to the operating
-    system. Return the result of `malloc_trim`.
+    """Return unused memory from the Python object allocator and from malloc to the operating
+    system.
+
+    `padding` is the number of free bytes that malloc keeps at the top of the heap. The result is
+    that of malloc_trim(3).
     """
     allocator.release_unused_pages()
     return _malloc_trim(padding)

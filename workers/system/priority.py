@@ -4,9 +4,9 @@ The supervisor runs at raised priority, and so does a child until it is ready. R
 needs only a few milliseconds of CPU time. At normal priority on a busy machine it would take a
 tenth of a second, and calls would wait that long.
 
-The streams, storage and lookups processes do not preempt other processes when they are woken.
-Neither do workers under high load. They wait for their turn and then handle all accumulated work in
-one batch.
+The processes for connections (`streams`), databases (`storage`) and HTTP requests (`lookups`) do
+not preempt other processes when they are woken. Neither do workers under high load. They wait for
+their turn and then handle all accumulated work in one batch.
 
 The process that validates a new configuration runs at idle priority.
 """

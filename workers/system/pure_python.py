@@ -30,7 +30,11 @@ class SourceOnlyFinder:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return the spec of a module's source file, or None to let Python find a compiled one."""
+        """Return the import spec for the .py file of a sipherd module.
+
+        Return None for other packages and for modules without a .py file, so that Python imports
+        them as usual.
+        """
         source = SOURCE_ROOT_DIRECTORY.joinpath(*fullname.split(".")).with_suffix(".py")
         if not fullname.startswith(("proxy.", "workers.")) or not source.exists():
             return None

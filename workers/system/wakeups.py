@@ -39,8 +39,9 @@ class WakerOfChangeRingReaders:
 
 
 class EventfdWakeupListener:
-    """Edge-triggered listener on shared eventfds: becomes readable once per write.
+    """Lets a process wait for wake-ups on eventfds that several processes share.
 
+    Its descriptor becomes readable once per write to any of the eventfds (edge-triggered epoll).
     The eventfds themselves are never read, so every process sees each write.
     """
 

@@ -22,9 +22,9 @@ CLUSTER_STATUS_BYTES: Final = 1 << 20
 
 
 def _create_tag_and_sync_state_file(context: SharedFileOpenContext) -> SharedClusterState | None:
-    """Create the shared memory file for the node's cluster state, or None if clustering is off.
+    """Create the shared file that holds this node's sharing tag states and replication sync state.
 
-    All sharing tags start in backup state.
+    All sharing tags start as backup. Return None if clustering is off.
     """
     node, cluster = context.config.node.id, context.config.cluster
     if not cluster.is_clustering_enabled:
@@ -38,7 +38,10 @@ def _create_tag_and_sync_state_file(context: SharedFileOpenContext) -> SharedClu
 
 
 def inherit_cluster_state(arena: Arena, config: Config) -> SharedClusterState:
-    """Return the shared cluster state from a memory mapping inherited in an in-place upgrade."""
+    """Open the running server's shared cluster state during an in-place upgrade.
+
+    `arena` is the inherited memory mapping of its file.
+    """
     cluster = config.cluster
     return SharedClusterState.from_arena(
         arena, config.node.id, cluster.sharing_tag_names, cluster.cluster_ids

@@ -72,10 +72,10 @@ def opensips_hash_size(settings: DialogSettings) -> int:
 
 
 def _dialog_count_increment(payload: bytes) -> int:
-    """Return what a serialized dialog adds to the counts of early and active dialogs. Both counts
-    are packed into one integer.
+    """Return a serialized dialog's contribution to the counts of early and active dialogs.
 
-    The dialog table sums these integers to count its early and active dialogs.
+    Both contributions are packed into one integer, because the dialog table keeps a single running
+    total over its records.
     """
     return packed_dialog_count_increment(payload[STATE_OFFSET])
 
@@ -143,10 +143,11 @@ def add_dialog_to_profiles(
     hash32: int,
     now: int,
 ) -> int:
-    """Add a dialog to the dialog profiles listed in its record, unless it is already a member.
+    """Count a dialog in each dialog profile that its record lists; return the number of profiles.
 
-    Profiles that are not in `configured_profiles`, the profiles of the configuration, are skipped.
-    `did` is the dialog ID. Return the number of profiles that the dialog now belongs to.
+    A dialog is never counted twice in a profile. Profiles that are not in `configured_profiles` are
+    skipped. `did` is the dialog ID, and `hash32` is the hash of the dialog's key in the dialog
+    table.
     """
     membership_count = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():

@@ -1,4 +1,8 @@
-"""The shared files for gateways: the local gateway table and the replicated states."""
+"""The shared files for gateways.
+
+One is this node's table of gateways, which is recreated at every start. The other holds the gateway
+states that are replicated between nodes, and survives a restart.
+"""
 
 from __future__ import annotations
 

@@ -55,8 +55,8 @@ def mapped_files(tables: SharedTables) -> dict[str, Arena]:
 def _counters_file_name(file_index: int) -> str:
     """Return the name of an additional shared file for statistics counters.
 
-    Such a file is needed after an in-place upgrade if the running process table has no room for the
-    new version's counters.
+    Such files are needed after an in-place upgrade if the existing file has no room for the new
+    version's counters. `file_index` numbers them, starting at 2.
     """
     return f"processes-{file_index}.table"
 

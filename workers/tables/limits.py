@@ -62,7 +62,10 @@ def create_configured_rate_limit_pipes(pipes: RateLimitTable, config: Config) ->
 
 
 def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable | None:
-    """Create the flood guard's source table; return None if bans are not used."""
+    """Create the shared table in which flood protection counts datagrams per source IP address.
+
+    Return None if the `[flood]` settings never ban an address.
+    """
     settings = context.config.flood
     if not settings.can_ban:
         return None

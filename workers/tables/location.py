@@ -26,7 +26,10 @@ def _count_contacts(payload: bytes) -> int:
 
 
 def create_private_location_table(config: Config, name: str) -> LocationTable:
-    """Create a small process-private location table for records fetched from a database."""
+    """Create a small location table that only this process uses, for bindings read from a database.
+
+    `name` is the name of its file, which is unlinked at once.
+    """
     path = config.node.runtime_dir / f"{name}.private"
     path.unlink(missing_ok=True)
     table = LocationTable.create(

@@ -35,11 +35,17 @@ def make_persistent_file_spec(
     units_per_record: UnitsPerRecordFunction,
     change_table_id: int,
 ) -> SharedFileSpec:
-    """Return the `SharedFileSpec` for a shared-memory table file that survives a restart. The table
-    is stored in the `SharedTables` field named `tables_attribute`. `capacity` is a number or a
-    function of the configuration; if it is 0, the table is not opened. The table keeps a running
-    total, to which each record adds `units_per_record(record)`. `change_table_id` identifies the
-    table in the shared log of table writes.
+    """Declare a shared-memory table whose file survives a restart.
+
+    Args:
+        tables_attribute: The `SharedTables` field that will hold the opened table.
+        file_name: The file's name in the runtime directory.
+        table_class: The class as which the file is opened.
+        capacity: The number of records, or a function that reads it from the configuration. With 0
+            the table is not opened.
+        units_per_record: Returns what a record adds to the table's running total, such as its
+            number of contacts.
+        change_table_id: The table's ID in the shared log of table writes.
     """
 
     def open_table(context: SharedFileOpenContext) -> TableType | None:
@@ -69,8 +75,9 @@ def open_persistent_table(
 ) -> TableType:
     """Open or create a shared table that survives a server restart.
 
-    A timestamp in the table says since when its contents are complete. An intact file keeps that
-    timestamp. A new or damaged file gets the current time.
+    The table stores the time since which it has lost no records. An intact file keeps that time,
+    and a new or damaged file gets the current time. `units_per_record` returns what a record adds
+    to the table's running total.
     """
     table = open_and_resize_table(context, name, table_class, capacity, units_per_record)
     init_no_records_lost_since(table, time.time())
@@ -84,7 +91,11 @@ def open_and_resize_table(
     capacity: int,
     units_per_record: UnitsPerRecordFunction,
 ) -> TableType:
-    """Open a persistent table and resize it to `capacity`, unless its records would not fit."""
+    """Open or create a persistent table, and resize it to `capacity` records.
+
+    The table keeps its size if its records would not fit. `units_per_record` returns what a record
+    adds to the table's running total, such as its number of contacts.
+    """
     path, log = context.directory / name, context.log
     table = attach_existing_file(
         path, partial(table_class.open_and_recover, boot_id=context.boot_id), log.error
@@ -132,10 +143,10 @@ def create_table_file(
 def attach_existing_file(
     path: Path, attach: Callable[[str], FileT], log_error: Callable[..., None]
 ) -> FileT | None:
-    """Map an existing shared file into memory; return None if it is missing or corrupt.
+    """Open an existing shared file by calling `attach`; return None if it is missing or corrupt.
 
-    A corrupt file is renamed, so that a new one can be created. Raise ShmRefused if the file may be
-    intact but cannot be opened.
+    A corrupt file is renamed, so that a new one can be created. Raise ShmUnavailable if the file
+    may be intact but cannot be opened.
     """
     if not path.exists():
         return None

@@ -1,6 +1,7 @@
-"""The persistent shared files of the policy's script tables, one file per table.
+"""The shared files of the policy's key-value tables (`[tables.NAME]`), called script tables.
 
-Flood protection has its own script table, which lists the source addresses banned cluster-wide.
+Each table has its own file, which survives a restart. Flood protection uses one more such table for
+the source addresses that are banned cluster-wide.
 """
 
 from __future__ import annotations

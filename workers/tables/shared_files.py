@@ -223,8 +223,10 @@ class SharedTables:
         return inbox
 
     def close(self, clean: bool) -> None:
-        """Close the persistent tables. `clean` must be False if a process was killed while it was
-        using one of them.
+        """Close the tables that survive a restart.
+
+        `clean` marks their files as cleanly closed. It must be False if a process was killed while
+        using a table, because that table may be inconsistent.
         """
         persistent = (
             *(self.location, self.dialogs, self.subscriptions, self.gateway_states),
@@ -282,11 +284,10 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
 def open_tables_from_specs(
     context: SharedFileOpenContext, open_file: Callable[[SharedFileSpec], Any]
 ) -> SharedTables:
-    """Open each declared shared-memory file by calling `open_file`, and return the resulting
-    `SharedTables`.
+    """Open each declared shared-memory file with `open_file`, and return the `SharedTables`.
 
-    Tables that are replicated or stored in a database announce their writes in the shared change
-    ring.
+    Tables that are replicated or stored in a database are set up to log their writes in the change
+    ring. That is a shared ring buffer from which other processes learn which records have changed.
     """
     opened = context.opened_tables
     for file in SHARED_FILE_SPECS:

@@ -89,7 +89,9 @@ class CdrFile:
         return True
 
     def close(self) -> None:
-        """Close the file, keeping the set of recently written dialog IDs."""
+        """Close the file. The recently written dialog IDs are kept, so duplicate CDRs are still
+        detected after it is reopened.
+        """
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1

@@ -63,7 +63,7 @@ class DialogExpirySweep(DialogSweep):
         )
 
     def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
-        """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
+        """Handle an expired timer of a live dialog by notifying the worker that owns the call."""
         send_to_worker_of_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
@@ -138,7 +138,10 @@ class DialogExpirySweep(DialogSweep):
         return format_cdr(dialog.key, dialog.encoded_record, self._cdr_variables)
 
     def _queue_webhook_cdrs(self, lines: list[bytes]) -> bool:
-        """Pass CDRs to the webhook; return False if it cannot take them yet."""
+        """Queue a webhook event for each ended call in `lines`, which are CDRs in JSON.
+
+        Return False, queuing nothing, if the webhook's outbox file is not open yet.
+        """
         assert self._event_history_writer is not None
         webhook = self._event_history_writer.webhook
         for cdr in map(orjson.loads, lines if webhook.can_accept_events else ()):

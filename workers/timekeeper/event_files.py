@@ -17,8 +17,10 @@ FileT = TypeVar("FileT", bound=EventFile)
 def open_event_file(
     kind: type[FileT], path: Path, size: int, log_error: Callable[..., None]
 ) -> FileT:
-    """Open a history or webhook event file. If its size differs from `size`, recreate it with the
-    new size and copy the events over.
+    """Open the event history file or the webhook outbox as an object of the class `kind`.
+
+    A missing file is created with `size` bytes. A file of another size is recreated, and its events
+    are copied over.
     """
     existing = attach_existing_file(path, kind.open_exclusive, log_error)
     if existing is not None and existing.file_size_bytes == size:

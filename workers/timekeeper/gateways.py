@@ -1,8 +1,9 @@
-"""Gateway health checks in the timekeeper: scheduling OPTIONS pings, sharing results.
+"""Gateway health checks: schedules OPTIONS pings and shares the results between nodes.
 
-Health is tracked per site. One node of a site sends the pings: the node active for `[dialog]
-sharing_tag` or, without a tag, the lowest-numbered node that is up. All nodes also learn from their
-calls, and adopt newer results from other nodes of their site.
+Health is tracked per site (data centre). One node of a site sends the pings: the node active for
+`[dialog] sharing_tag` or, without a tag, the lowest-numbered node that is up. Every node also
+judges a gateway by the responses to its own calls, and adopts newer results from the other nodes of
+its site.
 """
 
 from __future__ import annotations
@@ -138,8 +139,9 @@ class GatewayHealthMonitor:
         """Return True if a gateway should be pinged now.
 
         `interval` is the normal time between pings. A gateway that is down or has timed out
-        repeatedly is pinged more often. A response to a call postpones the next ping, except for a
-        gateway with the `our_name` setting, which expects regular pings.
+        repeatedly is pinged more often. A response to a call postpones the next ping. The exception
+        is a gateway to which this server advertises a special host name (`our_name`), because such
+        a gateway expects regular pings.
         """
         row = self._gateway_table.find_row(entry.name.encode())
         if row < 0 or self._gateway_table.is_disabled(row):
@@ -244,10 +246,11 @@ class GatewayHealthMonitor:
     def _apply_replicated_health_state(
         self, name: str, row: int, record: GatewayStateRecord, wall_ms: int
     ) -> None:
-        """Mark a gateway as up or down according to the replicated health check result for this
-        node's site (data centre).
+        """Mark a gateway as up or down according to a replicated health check result.
 
-        That state was detected by another node of the site, or by this node before a restart.
+        `record` is the result for this node's site (data centre). It comes from another node of the
+        site, or from this node before a restart. `row` is the gateway's row in the shared gateway
+        table.
         """
         is_down, reason = record.payload[:1] == b"\1", record.payload[1:]
         if health.set_gateway_health(self._gateway_table, row, is_down, reason, wall_ms):
@@ -281,7 +284,11 @@ class GatewayHealthMonitor:
         )
 
     def _live_peers(self) -> set[int]:
-        """Return the IDs of the other nodes that are up, from the clusterer's last status."""
+        """Return the IDs of the other cluster nodes that are reachable.
+
+        They are read from the latest status report of the clusterer, the process that talks to the
+        other nodes.
+        """
         page = self._process_context.tables.cluster_status
         status = page.read() if page is not None else b""
         if not status:

@@ -216,7 +216,9 @@ class EventHistoryWriter:
     def record_ended_call(self, key: bytes, payload: bytes) -> None:
         """Add an ended call to the event history, unless it is already there.
 
-        Nothing is done while a BYE is pending for the call, or once writing its CDR has started.
+        `key` and `payload` are the call's entry in the dialog table. The call is skipped while a
+        BYE is still pending, and once the writing of its CDR has started. An INVITE that was only
+        challenged (401, 407) is not recorded.
         """
         if self._history is None or get_u32(payload, FLAGS_OFFSET) & (
             BYE_PENDING_FLAGS | FLAG_CDR_WRITE_STARTED
@@ -244,10 +246,10 @@ class EventHistoryWriter:
                 self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST, len(batch))
 
     def _mark_call_recorded_if_new(self, call: tuple[bytes, int]) -> bool:
-        """Mark an unanswered call as recorded in the event history, and return True if it was not
-        marked before.
+        """Return True the first time that an unanswered call is seen, and remember the call.
 
-        The periodic scan of the dialog table reports the same call until its dialog is removed.
+        This keeps duplicates out of the event history, because the periodic dialog scan reports a
+        call until its dialog is removed. `call` is the dialog's table key and creation time.
         """
         if call in self._recorded_unanswered_call_keys:
             return False

@@ -1,7 +1,8 @@
-"""Samples CPU load and receive queue sizes for FEEDBACK and NETWORK rate limit pipes.
+"""Samples the CPU load and the sockets' receive queues for rate limits that depend on load.
 
-The timekeeper reads /proc and stores the values in shared memory, so the packet path opens no file.
-No samples are taken unless such a pipe exists.
+These are the limits (OpenSIPS pipes) with the FEEDBACK or NETWORK algorithm. Without such a limit,
+these samples are not taken. The timekeeper process reads /proc and stores the values in shared
+memory, so that workers need not open a file while handling messages.
 """
 
 from __future__ import annotations
@@ -75,8 +76,11 @@ class SystemLoadSampler:
         self.has_load_based_rate_limits = False
 
     def tick(self, now: float) -> None:
-        """Sample the sockets' receive queues and, once a second, the CPU load, if a rate limit
-        depends on them.
+        """Take the load samples that FEEDBACK and NETWORK rate limits need, if any such limit
+        exists.
+
+        These are the sizes of the sockets' receive queues and, once a second, the CPU load. Unused
+        rate limits are also removed periodically.
         """
         if now >= self._next_idle_rate_limit_cleanup_at:
             self._next_idle_rate_limit_cleanup_at = now + _IDLE_RATE_LIMIT_CLEANUP_INTERVAL_S
@@ -183,7 +187,10 @@ def mean(values: list[float]) -> float:
 
 
 class ProcessCpuSampler:
-    """Samples each process's CPU usage every second and publishes averages up to 10 minutes."""
+    """Samples each process's CPU usage every second, and publishes the load as gauges.
+
+    The gauges are averages over one second, one minute and ten minutes.
+    """
 
     def __init__(
         self, process_context: ChildProcessContext, time_of: Callable[[int], int] = cpu_time_ns

@@ -243,7 +243,7 @@ class TableSweeper:
         return expired
 
     def _binding_expiry_cutoffs(self, now_wall: int) -> BindingExpiryCutoffs:
-        """Return the limits that decide what may be purged from the location table.
+        """Return the time and version thresholds for purging records from the location table.
 
         A binding may be purged once it has expired. A tombstone (the marker of a removed binding)
         may be purged once every node and database has received it.

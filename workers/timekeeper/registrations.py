@@ -87,7 +87,8 @@ class OutboundRegisterScheduler:
         """Send an outbound REGISTER to a gateway if one is needed, and return True if so.
 
         One is needed for the first registration, a refresh, a retry after a failure, or changed
-        account settings.
+        account settings. `row` is the gateway's row in the shared gateway table, and `wall` is the
+        current Unix time.
         """
         previous = self._sent_registrations.get(entry.name)
         registration = self._build_registration(entry)
@@ -132,7 +133,11 @@ class OutboundRegisterScheduler:
         )
 
     def _unregister(self, entry: GatewayEntry, row: int, wall: int) -> bool:
-        """Unregister a disabled gateway, retrying until it succeeds or the binding expires."""
+        """Send a REGISTER that removes the binding at a disabled gateway, if such a request is due.
+
+        Return True if one was sent. A failed attempt is repeated until the binding expires. `row`
+        is the gateway's row in the shared gateway table, and `wall` is the current Unix time.
+        """
         state = self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
         if state == STATE_NOT_REGISTERED:
             return False
@@ -175,7 +180,9 @@ class OutboundRegisterScheduler:
     ) -> None:
         """Ask a worker to send an outbound REGISTER.
 
-        `state` is stored before asking, because a later write could overwrite the worker's result.
+        The registration's new `state` is first written to the gateway's `row` in the shared gateway
+        table, because a later write could overwrite the worker's result. `wall` is the current Unix
+        time.
         """
         table = self._gateway_table
         old_state = table.read_u32(row, REGISTRATION_STATE_FIELD)

@@ -1,8 +1,8 @@
-"""Writes webhook events as JSON to the outbox file, from which the lookups process sends them over
-HTTP.
+"""Writes webhook events as JSON to the outbox, a file that serves as their queue.
 
-An event written twice has the same ID and is stored once, so work interrupted by a crash can safely
-be repeated. Events that the policy handles with `on_event` also go to a worker.
+A separate process, `lookups`, reads the outbox and posts the events over HTTP. An event written
+twice has the same ID and is stored once, so work interrupted by a crash can safely be repeated.
+Events that the policy handles with `on_event` also go to a worker.
 """
 
 from __future__ import annotations
@@ -84,10 +84,10 @@ _CALL_STARTED_FIELDS: Final = (
 
 
 class WebhookOutboxWriter:
-    """The writer that queues webhook events in the outbox file.
+    """Queues webhook events in the outbox file.
 
-    The lookups process reads that file and posts the events. If the policy handles an event with
-    `on_event`, the event is also sent to a worker.
+    A separate process, `lookups`, reads that file and posts the events over HTTP. If the policy
+    handles an event with `on_event`, the event is also sent to a worker.
     """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
@@ -197,7 +197,12 @@ class WebhookOutboxWriter:
         self._publish_event("call_started", str(cdr["did"]).encode(), at_ms, data)
 
     def queue_call_ended(self, cdr: CallDetailRecord, answered_ms: int, at_ms: int) -> None:
-        """Queue a `call_ended` or `call_failed` event from a call's CDR."""
+        """Queue a `call_ended` event for an answered call, or a `call_failed` event for any other.
+
+        If the answer may not have been reported yet, a `call_started` event is queued first.
+        `answered_ms` (0 if unanswered) and `at_ms` are the wall-clock times of the call's answer
+        and end.
+        """
         name = "call_ended" if cdr["answer"] else "call_failed"
         # the answer may not have been reported yet
         is_new = answered_ms > self.answered_calls_reported_until_ms - MAX_ANSWER_DETECTION_DELAY_MS

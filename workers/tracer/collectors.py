@@ -160,7 +160,12 @@ class _TcpHepCollector(TraceCollector):
             self.buffered_bytes -= sent
 
     def _on_disconnect(self, now: float, reason: str) -> None:
-        """Handle a lost connection: drop partly sent packets, keep the rest for the next one."""
+        """Handle the loss of the TCP connection to the collector.
+
+        Packets that were partly written are dropped, and the other queued packets wait for the next
+        connection. An on-demand trace ends instead, unless its first connection is still being
+        attempted.
+        """
         self.close()
         if self.remainder_of_partial_write:
             self.dropped_packet_count += self.unsent_packet_count

@@ -1,8 +1,8 @@
-"""The tracer: sends copies of SIP messages to Homer, sngrep and opensips-cli as HEP 3.
+"""The tracer process: sends copies of SIP messages to Homer, sngrep and opensips-cli as HEP 3.
 
-Workers queue copies in a ring buffer, with a bit mask of matching traces. Operator commands arrive
-through the same ring. The active traces are published on a shared page that only this process
-writes.
+Workers put the copies into a ring buffer in shared memory, each with a bit mask of the traces that
+it matches. Operator commands arrive through the same buffer. The workers read the list of active
+traces from shared memory, where only the tracer writes it.
 """
 
 from __future__ import annotations

@@ -1,15 +1,16 @@
-"""Anycast: passes each message to the node that has its transaction.
+"""Anycast: passes each SIP message to the cluster node that has its transaction.
 
-A response goes to the node named in the Via that this cluster added.
+Responses go to the node named in the Via that this cluster added.
 
 A retransmitted INVITE, its CANCEL and the ACK for a failure response go to the node that created
 the dialog record. So do re-INVITEs, because the node that sends a failure response retransmits it
 until it gets the ACK. If two nodes forwarded the same INVITE, the owner is the node that receives
 the callee's responses. That node is the last to have changed the dialog record.
 
-There is no dialog record yet while a policy is waiting, so the node then announces the INVITE to
-the other nodes. A node also announces that it has ended an INVITE before a callee responded,
-because the other nodes may have received that callee's responses.
+While the routing policy awaits something, such as a database query, an INVITE has no dialog record
+yet. The node therefore tells the other nodes that it is handling this INVITE. It also tells them if
+it ends an INVITE before a callee has responded, because they may have received that callee's
+responses.
 
 A request with digest credentials goes to the node that issued the nonce, which tracks the nonce's
 use. Any node can handle the other in-dialog requests (proxy/dialog/replica.py).
@@ -113,10 +114,11 @@ class AnycastRouter:
         return self.send_to_node(node, datagram)
 
     def send_to_node(self, node: int, datagram: AnycastDatagram) -> bool:
-        """Pass a received datagram to the worker that owns its call on the given cluster node.
+        """Pass a received datagram to a cluster node, where the worker that owns the call handles
+        it.
 
-        It goes through the clusterer process, even if `node` is this node. Return False if the
-        clusterer's inbox is full.
+        The datagram goes through the clusterer (the process that talks to the other nodes), even if
+        `node` is this node. Return False if the clusterer's inbox is full.
         """
         message = node.to_bytes(2, "little") + datagram.encode()
         return send_internal_message(
@@ -129,12 +131,11 @@ class AnycastRouter:
     def broadcast_message_to_peers(self, data: bytes) -> None:
         """Send a copy of a SIP message to all other anycast nodes.
 
-        Three kinds of message are sent:
+        This is done for an INVITE while this node's policy awaits a lookup or similar, so that the
+        other nodes know where the INVITE is being handled.
 
-        - An INVITE for which this node's policy is still waiting, so that the other nodes
-          know where it is being handled.
-        - A CANCEL for a branch whose provisional response may have reached another node.
-        - A response that arrives after the final response, which another node may need.
+        It is also done for a CANCEL of a branch whose provisional response may have reached another
+        node, and for a response that arrives after the final response, which another node may need.
         """
         send_internal_message(
             self.process_context,

@@ -160,8 +160,11 @@ class DatabaseTableCacheLoader:
         self.query_sender(QueryKind.READ_STORED_HA1_ALGORITHMS, [], pending)
 
     def on_digest_algorithm_query_result(self, pending: PendingResult) -> None:
-        """Handle the result of the query for which digest algorithms the subscribers have password
-        hashes. Retry later if it failed.
+        """Choose the digest algorithms to offer, once the database has reported which hashes it
+        stores.
+
+        `pending` is the finished query for the kinds of password hash in the `subscriber` table. If
+        the database was unavailable, the query is repeated later.
         """
         result = pending.result
         if not result or result.status == QueryStatus.UNAVAILABLE:
@@ -355,16 +358,20 @@ class _PendingTableQuery(PendingResult):
         self.callback = callback
 
     def finish(self, result: Any) -> None:
-        """Complete the query and pass its result to the callback. This may happen twice: with
-        `TIMED_OUT`, and again if the real result arrives late.
+        """Complete the query and pass its result to the callback.
+
+        If the query times out, this is called with `TIMED_OUT`, and a second time if the database
+        still responds.
         """
         PendingResult.finish(self, result)
         self.callback(result)
 
 
 class _QueryCallbackAdapter:
-    """Lets a plain callback wait for a `PendingResult`, the worker's kind of future. The future
-    calls `resume` when it finishes, which calls the callback.
+    """Calls a plain function when a database query finishes.
+
+    A query's future (`PendingResult`) notifies its waiter by calling the waiter's `resume` method.
+    This class provides that method for a callback.
     """
 
     def __init__(self, callback: Callable[[PendingResult], None]) -> None:
@@ -460,7 +467,9 @@ def send_credentials_to_other_workers(
     process_context: ChildProcessContext, notification: bytes
 ) -> None:
     """Tell the other workers that a database query for a user's credentials has finished.
-    `notification` holds the encoded outcome and the query's key.
+
+    `notification` encodes the outcome and the key that identifies the query. Each worker passes it
+    to `UserLookup.on_worker_notification`.
     """
     tables = process_context.tables
     for worker in tables.worker_table.active_slots():

@@ -136,8 +136,10 @@ class WorkerCounterPublisher:
         return drop_baseline
 
     def stop_counting_kernel_drops(self) -> None:
-        """Stop counting the datagrams that the kernel drops on this worker's sockets, because
-        another worker now reads them.
+        """Stop counting the datagrams that the kernel drops on this worker's sockets.
+
+        Call this when the worker has handed its sockets to its replacement, which counts the drops
+        from then on.
         """
         self.copy_counters_to_shared_memory()
         self._kernel_drop_count_baseline = None

@@ -26,11 +26,13 @@ FIRST_STREAM_LISTENER_ID = constants.FIRST_STREAM_LISTENER_ID
 
 
 class DrainingWorker:
-    """An old worker that is finishing its calls after new workers have taken over.
+    """A new worker's view of an old worker that is still finishing its calls.
 
-    The object holds that worker's remaining calls and its inbox. `old_listener_id_by_current_id`
-    maps each listener of the current worker to the old worker's listener number, or to -1 if it has
-    no such listener.
+    It holds the Call-ID hashes of those calls, and the inbox through which their messages are
+    passed to the old worker.
+
+    The two workers may number their listeners differently. `old_listener_id_by_current_id`
+    translates the numbers, and has -1 for a listener that the old worker lacks.
     """
 
     def __init__(
@@ -70,7 +72,10 @@ class CallDispatcher:
         self.received_keepalive_responses: list[int] | None = None
 
     def owns_call_id(self, call_id: bytes) -> bool:
-        """Return True if this worker owns new calls with this Call-ID."""
+        """Return True if a new call with this Call-ID would be assigned to this worker.
+
+        Calls are distributed among the workers by the hash of their Call-ID.
+        """
         return self.call_id_shard_table.owning_worker(hash_call_id(call_id)) == self.worker_index
 
     def set_draining_workers(self, draining_workers: list[DrainingWorker]) -> None:

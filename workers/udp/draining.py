@@ -21,10 +21,11 @@ class RetiringWorkerCallIdPublisher:
             self.publish_call(call_id_hash)
 
     def publish_call(self, call_id_hash: int) -> None:
-        """Add a Call-ID hash to the shared set of calls that this draining worker still handles.
+        """Tell the new workers that this draining worker still handles a call.
 
-        If the set is full, the call's messages are recognized by their Via branches instead (rule
-        R4 in ARCHITECTURE.md).
+        The hash of the Call-ID is added to a set in shared memory, so that the new workers pass the
+        call's messages back. If the set is full, those messages are recognized by their Via
+        branches instead (rule R4 in ARCHITECTURE.md).
         """
         if call_id_hash not in self.published_call_id_hashes and self.shared_call_id_hash_set.add(
             call_id_hash

@@ -247,7 +247,8 @@ class WorkerEventLoop:
     def _adapt_batch_size(self, is_full: bool) -> None:
         """Adapt the number of datagrams per batch to the CPU time that a batch takes.
 
-        No output is sent until the whole batch is processed, so long batches add latency.
+        No output is sent until the whole batch is processed, so long batches add latency. `is_full`
+        says whether the last batch reached the size limit; only full batches are timed.
         """
         previous = self.cpu_seconds_after_last_full_batch
         self.cpu_seconds_after_last_full_batch = time.thread_time() if is_full else 0.0
@@ -356,7 +357,10 @@ class WorkerEventLoop:
             sock.flood_guard = guard
 
     def _update_clocks(self) -> int:
-        """Update the worker's and the flood guard's clocks; return the wall time in nanoseconds."""
+        """Store the current time in the worker context and in the flood guard.
+
+        Return the wall-clock time in nanoseconds.
+        """
         wall_ns = self.poller.wall_ns()
         self.worker.set_time(self.poller.monotonic(), wall_ns // 1_000_000)
         if self.flood_guard is not None:
@@ -437,7 +441,11 @@ class WorkerEventLoop:
         return os.strerror(sock.last_send_errno)
 
     def wait_for_events(self) -> list[EpollEvent] | None:
-        """Sleep until an event arrives; return the events this loop does not handle, if any."""
+        """Sleep until an epoll event arrives or the next timer is due.
+
+        Return the events of the descriptors that this loop does not handle itself, or None if there
+        are none.
+        """
         if self.may_wait_for_more_keepalive_responses:
             self.may_wait_for_more_keepalive_responses = False
             time.sleep(_SLEEP_TO_BATCH_KEEPALIVE_RESPONSES_S)

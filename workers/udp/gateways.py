@@ -57,10 +57,10 @@ class GatewayUpdater:
 
     @property
     def is_initial_load_done(self) -> bool:
-        """True once the first attempt to load the gateway tables has ended, so that a starting
-        worker can begin to serve.
+        """True once a starting worker need not wait any longer for the gateways in the database.
 
-        The tables are then loaded, possibly from an old snapshot, or have proved unreadable.
+        That is the case when they are loaded, possibly from a file that holds an earlier copy of
+        the tables, or when an attempt to read the database has failed.
         """
         table_sets = {
             name for name, item in self._process_context.config.gateways.items() if item.table

@@ -263,9 +263,10 @@ class WorkerLifecycle:
 
     def wrap_policy_for_draining(self, policy: Policy) -> Policy:
         """Return `policy`, wrapped to reject new requests with 503 if this worker is about to exit.
-        During a server shutdown, that applies to all listeners. While the worker drains, it applies
-        only to the listeners that the worker still reads. In all other cases `policy` is returned
-        unchanged.
+
+        During a server shutdown, new requests are rejected on all listeners. A worker that is being
+        replaced (draining) rejects them only on the listeners that it has not handed to a new
+        worker. In all other cases `policy` is returned unchanged.
         """
         if self.current_supervisor_command is WorkerCommand.REJECT_NEW_REQUESTS:
             return reject_new_requests(policy, None, self.worker.counters)
@@ -293,7 +294,10 @@ def _oldest_datagram_age_s(fd: int) -> float:
 def reject_new_requests(
     policy: Policy, listeners: frozenset[int] | None, counters: Counters
 ) -> Policy:
-    """Wrap a policy to reject out-of-dialog requests with 503, on `listeners` or on all."""
+    """Return a policy that rejects out-of-dialog requests with 503 and passes the rest to `policy`.
+
+    Only requests that arrive on one of `listeners` are rejected. None means all listeners.
+    """
 
     async def decide(request: Any) -> None:
         if request.in_dialog or (listeners is not None and request.listener not in listeners):

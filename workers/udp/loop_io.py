@@ -67,9 +67,13 @@ class BatchSocket:
         batch: list[IncomingDatagram],
         limit: int,
     ) -> int:
-        """Read up to `limit` datagrams and return how many were read. Those that this worker must
-        process are appended to `batch`, and `dispatch` passes the others to the workers that own
-        their calls. `max_wait_ns` caps the measured queueing time.
+        """Read up to `limit` datagrams and return how many were read.
+
+        Datagrams that this worker must process are appended to `batch`. `dispatch` passes the
+        others to the workers that own their calls.
+
+        `now_ns` is the current time, from which each datagram's time in the socket queue is
+        measured. A longer time than `max_wait_ns` counts as `max_wait_ns`.
         """
         raise NotImplementedError
 

@@ -40,7 +40,10 @@ class MediaRelaySockets:
         self.socket_by_fd: dict[int, socket.socket] = {}
 
     def send(self, relay_address: str, datagram: bytes) -> None:
-        """Send a datagram to a media relay; errors are ignored because it is retransmitted."""
+        """Send a command datagram to a media relay.
+
+        Send errors are ignored, because a command that gets no response is retransmitted.
+        """
         fd = self._fd_by_relay_address.get(relay_address)
         if fd is None:
             try:
@@ -105,7 +108,7 @@ class MediaRelayListUpdater:
         install_media(worker, self._media_anchoring_feature)
 
     def set_relays_and_hold_music(self, sets: MediaRelaySets, music: str) -> None:
-        """Set the media relays for new calls and the music on hold file."""
+        """Set the media relay sets to use for new calls, and the path of the music on hold file."""
         self._media_anchoring_feature.music_on_hold_path = music
         self._media_anchoring_feature.relays_with_playback_error.clear()
         self._relay_sets = sets

@@ -85,8 +85,10 @@ class NatPinger:
         self.worker.counters.add(NAT_PINGS, len(due))
 
     def _on_keepalive_responses(self, responses: list[int], workers: list[int]) -> None:
-        """Record the responses to this worker's NAT keepalive pings, and forward the remaining
-        responses to the other workers.
+        """Record a batch of responses to NAT keepalive pings.
+
+        Responses that match none of this worker's pings are passed to the other workers, whose
+        indexes are in `workers`.
         """
         self.traffic_stats.count_keepalive_responses(responses)
         self.worker.counters.add(RESPONSES_RECEIVED, len(responses))

@@ -50,10 +50,11 @@ class NeighbourWorkerSocketWatcher:
         ) = 0
 
     def start_or_stop_watching(self, is_serving: bool) -> None:
-        """Decide from recent traffic whether this worker also reads the next worker's sockets.
+        """Start or stop reading a neighbouring worker's sockets in addition to this worker's own.
 
-        It does so only at low traffic, to reduce latency. This is called on each heartbeat, and
-        immediately when this worker stops reading sockets.
+        Two readers per socket reduce latency, but are used only at low traffic and while this
+        worker is serving. This is called on each heartbeat, and immediately when this worker stops
+        reading sockets.
         """
         counters = self.loop.counters
         iterations, datagrams = (

@@ -190,7 +190,9 @@ class UdpWorker:
         )
 
     def _setup_gateways(self) -> None:
-        """Set up the once-per-second update of the gateways and their state."""
+        """Create the worker's `GatewayUpdater`, which applies changed gateway definitions once a
+        second.
+        """
         self.gateways = GatewayUpdater(
             self.process_context, self.worker_context, self.media_relay_updater
         )
@@ -505,7 +507,11 @@ class UdpWorker:
 
 
 def load_initial_policy(process_context: ChildProcessContext) -> RoutingScript:
-    """Load the initial policy; raise `ConfigError` if it is missing an `await`."""
+    """Load the routing policy when the worker starts.
+
+    Raise `ConfigError` if the policy calls an asynchronous operation without the required `await`.
+    A restarted worker skips that check, because it is slow.
+    """
     file = process_context.config.routing.script
     script = run_script(process_context.policy_bytecode, file)
     # skip the slow check when a worker is restarted
@@ -568,10 +574,10 @@ def _select_location_table(process_context: ChildProcessContext) -> LocationTabl
 def build_router_via_registering_node(
     process_context: ChildProcessContext, signer: Signer
 ) -> HomeNodeRouter | None:
-    """Create the router that forwards requests via the node through which a phone registered.
+    """Create the router that forwards a request via the cluster node at which the phone registered.
 
-    That node is the contact's home node. Return None if every node can reach every contact
-    directly.
+    That node is called the contact's home node. Return None if `[cluster] homes` lists no other
+    node, which means that this node can reach every contact directly.
     """
     own_home, peer_homes = b"", {}
     for cluster in process_context.config.cluster.clusters:
@@ -598,7 +604,10 @@ def _find_draining_workers(process_context: ChildProcessContext) -> list[Drainin
 
 
 def _retry_after_header(process_context: ChildProcessContext) -> bytes:
-    """Return the Retry-After header for requests rejected while waiting for the database."""
+    """Return the Retry-After header line for requests that are rejected because of the database.
+
+    Its value is `[registrar] retry_after`, but at least one second.
+    """
     return b"Retry-After: %d\r\n" % max(1, process_context.config.registrar.retry_after)
 
 
@@ -666,7 +675,10 @@ def create_http_lookup_client(
 def create_resolver(
     process_context: ChildProcessContext, watch: SocketStateCallback
 ) -> DnsResolver:
-    """Create the DNS resolver for the address families and transports of the listeners."""
+    """Create the DNS resolver, limited to the address families and transports of the listeners.
+
+    The resolver calls `watch` to tell the event loop which of its sockets to poll.
+    """
     settings = process_context.config.resolver
     streams = (
         ()

@@ -97,10 +97,11 @@ class StoredRequestRecovery:
         self._on_sharing_tag_change()
 
     def _on_sharing_tag_change(self) -> None:
-        """Handle a sharing tag that has changed between active and backup. This node may now be
-        responsible for the requests that a failed node left behind, so resume them.
+        """Take over a failed node's pending calls and stored requests after a sharing tag has
+        changed.
 
-        If this node has just restarted, they are resumed only once its replicated data is in sync.
+        A change between active and backup may have made this node responsible for those requests.
+        If this node has just restarted, it first waits until its replicated data is in sync.
         """
         cluster_state = self.cluster_state
         is_synced = cluster_state is None or all(

@@ -169,8 +169,10 @@ class DnsResolver:
         return dict(self._watched_fds)
 
     def resolve(self, host: bytes, port: int, transport: bytes, callback: LookupCallback) -> None:
-        """Resolve a next hop; if the result is already known, `callback` runs before this
-        returns.
+        """Resolve a next hop to addresses (RFC 3263), and pass the result to `callback`.
+
+        If no DNS query is needed, as for an IP address or an entry in /etc/hosts, `callback` runs
+        before this method returns.
         """
         hop = NextHop(host.lower(), port, transport)
         address = hop_address_if_ip_literal(hop)
@@ -201,9 +203,10 @@ class DnsResolver:
         return [name, *expanded] if dots else [*expanded, name]
 
     def _resolve_first_existing_host(self, hops: list[NextHop], callback: LookupCallback) -> None:
-        """Resolve the first of several candidate host names that exists in DNS.
+        """Resolve the first candidate in `hops` whose host name exists in DNS.
 
-        The candidates in `hops` are tried in order, and `callback` gets the result.
+        The candidates are one next hop, combined with the domains of the resolv.conf search list.
+        They are tried in order, and `callback` gets the result.
         """
 
         def on_result(result: NextHopResult) -> None:
@@ -275,8 +278,11 @@ class DnsResolver:
     def _advance_lookup(
         self, lookup: _ActiveLookup, results: tuple[DnsResult, ...] | None, may_query: bool = True
     ) -> None:
-        """Continue an RFC 3263 lookup, using cached DNS results where possible, until it finishes
-        or must wait for a DNS response.
+        """Continue an RFC 3263 lookup until it finishes or must wait for a DNS response.
+
+        `results` are the results of the lookup's previous queries, or None at its start. Cached
+        results are used where possible. If `may_query` is False, a lookup that the cache cannot
+        complete fails with `DNS_QUEUE_FULL`.
         """
         while True:
             try:
@@ -424,7 +430,11 @@ def read_search_list(path: str) -> DnsSearchList:
 
 
 def make_dns_result(kind: str, result: Any, error: int | None) -> DnsResult:
-    """Convert a c-ares result or error into a `DnsResult`."""
+    """Convert the outcome of a c-ares query into a `DnsResult`.
+
+    `kind` is the queried record type, such as "SRV". A name without such records gives an empty
+    result, not a failure.
+    """
     if error is not None or not result:
         return DnsResult(failed=error is not None and error not in _NO_RECORDS_ERRORS)
     ttl = min(record.ttl if record.ttl >= 0 else _DEFAULT_TTL_S for record in result)

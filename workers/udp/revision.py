@@ -117,11 +117,11 @@ def create_flood_guard(
 
 
 def _peer_hosts(process_context: ChildProcessContext) -> set[bytes]:
-    """Return the IP addresses of the rest of the cluster.
+    """Return the IP addresses of the rest of the cluster, which a request is not allowed to target.
 
-    These are the other nodes, the virtual IPs and the addresses in `[cluster] homes`. They are
-    protected destinations: a request must not be able to target them. This node's own listening
-    addresses are left out, because only their listening ports are protected, not the whole host.
+    These are the other nodes, the virtual IPs and the addresses in `[cluster] homes`. This node's
+    own listening addresses are left out, because only their listening ports are blocked as
+    destinations, not the whole host.
     """
     hosts: set[str] = set()
     for cluster in process_context.config.cluster.clusters:

@@ -50,10 +50,10 @@ class KernelRoute(NamedTuple):
 class ListenerSelector:
     """Finds the listeners (local sockets) from which a multihomed server can reach a destination.
 
-    Calling it returns a bitmask of listener numbers, or 0 if the route is unknown.
+    Calling the object returns a bitmask of listener numbers, or 0 if the route is unknown.
 
-    It asks the kernel for the route to the destination. A listener qualifies if its address is on
-    that route's interface, unless the address is in a different subnet from the route's source
+    The kernel's route to the destination gives an interface and a source address. A listener
+    qualifies if its address is on that interface and not in a different subnet from that source
     address. A virtual IP can thus qualify, although the kernel would not choose it as the source.
     """
 

@@ -39,8 +39,9 @@ _MIN_DROP_THRESHOLD_FOR_BPF_FILTER: Final = 1_024
 def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instruction]:
     """Build a BPF socket filter that makes the kernel drop a share of REGISTERs during overload.
 
-    It hashes the start of each REGISTER and drops it if the hash is less than `drop_threshold`.
-    Other datagrams, and those too short to hash, are accepted.
+    The filter computes a 16-bit hash of the start of each REGISTER, seeded with `salt`. It drops
+    the request if the hash is less than `drop_threshold`. Other datagrams, and those too short to
+    hash, are accepted.
     """
     accept = (bpf.OP_RETURN_CONSTANT, 0, 0, _ACCEPT_PACKET)
     code: list[bpf.Instruction] = [

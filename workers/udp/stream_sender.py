@@ -41,14 +41,15 @@ class StreamSender:
     def send_requests(
         self, outbox: list[QueuedOutgoingDatagram], failed: list[QueuedOutgoingDatagram]
     ) -> list[QueuedOutgoingDatagram]:
-        """Pass the TCP, TLS and WebSocket requests in `outbox` to the streams processes.
+        """Pass the TCP, TLS and WebSocket requests in `outbox` to the processes that own the
+        connections.
 
-        Return the UDP messages in `outbox`, which the caller must send. Requests that cannot be
-        passed on are appended to `failed`.
+        Return the UDP messages in `outbox`, which remain to be sent. Requests that cannot be passed
+        on are appended to `failed`.
 
-        Responses on TCP, TLS and WebSocket are held until `send_responses` is called. If the worker
-        crashes between the two calls, the original request has had no response and is therefore
-        retransmitted.
+        Responses on TCP, TLS and WebSocket are held until `send_responses` is called. A received
+        request is thus forwarded before it gets a response. If the worker crashes in between, that
+        request is retransmitted rather than lost.
         """
         datagrams: list[QueuedOutgoingDatagram] = []
         for entry in outbox:
@@ -63,9 +64,12 @@ class StreamSender:
         return datagrams
 
     def send_responses(self, failed: list[QueuedOutgoingDatagram]) -> None:
-        """Send the TCP, TLS and WebSocket responses that `send_requests` has held back.
+        """Pass the outgoing TCP, TLS and WebSocket responses to the processes that own the
+        connections.
 
-        Then wake the streams processes that have messages to send.
+        `send_requests` has set these responses aside, so that the requests go out first. Responses
+        that cannot be passed on are appended to `failed`. Finally, each process that has messages
+        to send is woken.
         """
         responses = self.deferred_responses
         if responses:
@@ -77,8 +81,11 @@ class StreamSender:
     def queue_for_streams_process(
         self, entry: QueuedOutgoingDatagram, failed: list[QueuedOutgoingDatagram]
     ) -> None:
-        """Queue an outgoing SIP message for the TCP/TLS/WebSocket process that has, or will open,
-        the connection to its destination.
+        """Queue an outgoing SIP message for the process that owns its TCP, TLS or WebSocket
+        connection.
+
+        If there is no connection yet, a process is chosen to open one. `entry` is appended to
+        `failed` if no connection can be used or the process's queue is full.
         """
         address: Address = entry[1]
         flow = address.flow
@@ -100,10 +107,10 @@ class StreamSender:
             failed.append(entry)
 
     def _fallback_destination(self, data: bytes, closed_address: Address) -> Address | None:
-        """Return where to send a SIP message whose connection has closed, or None to fail it.
+        """Return another destination for a SIP message whose connection has closed, or None.
 
-        A response may still use a half-closed connection, or a new one to its Via address. A
-        request has no fallback.
+        A response uses the old connection if that is only half-closed, and otherwise a new
+        connection to its Via address. For a request the result is always None, so sending it fails.
         """
         if not is_response(data):
             return None

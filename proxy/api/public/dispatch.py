@@ -23,7 +23,11 @@ ANY_METHOD = "*"  # the key of a handler for all methods that have none of their
 
 
 class InitialRequestHandler:
-    """An `on_request` handler for one SIP method, with its Record-Route and Route options."""
+    """A policy's `on_request` handler for one SIP method, with the decorator's options.
+
+    The options say whether to add Record-Route, and whether to accept requests with a preloaded
+    Route.
+    """
 
     def __init__(
         self,
@@ -183,7 +187,12 @@ async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalR
 async def _handle_in_dialog_without_own_route(
     request: InternalRequest, accepts_quality_reports: bool
 ) -> None:
-    """Reject an in-dialog request without our signed Route, unless it is for the server itself."""
+    """Handle an in-dialog request that lacks the signed Route entry from this server's
+    Record-Route.
+
+    A BLF or presence SUBSCRIBE is served locally, and so is a voice quality report if
+    `accepts_quality_reports` is set. Any other request gets 404.
+    """
     if request.method == "SUBSCRIBE" and await handle_blf_subscribe(request, False):
         return
     if not (accepts_quality_reports and request.take_report()):

@@ -98,7 +98,11 @@ def mark_gateway_down(worker: WorkerContext, name: str) -> None:
 
 
 def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -> Gateway | None:
-    """Return a gateway at an IP address; port 0 matches any port, and "" any set."""
+    """Return a gateway that has the IP address `host`, or None.
+
+    A `port` of 0 matches any port. `set_name` limits the search to that gateway set, and ""
+    searches all sets.
+    """
     feature = worker.features.get(Gateways)
     if feature is None:
         return None

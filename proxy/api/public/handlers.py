@@ -158,8 +158,11 @@ def _wrap_requestless_handler(
     namespace: dict[str, object],
     convert: Callable[..., Sequence[object]] = lambda: (),
 ) -> Any:
-    """Adapt a policy handler that runs without a request, such as `on_start`, so that it is called
-    with a `sipherd.Server`. `convert` builds the handler's other arguments from the internal ones.
+    """Adapt a policy handler that has no request, such as `on_start`, to receive a
+    `sipherd.Server`.
+
+    `convert` builds the handler's other arguments from the internal ones. `namespace` is the policy
+    module's globals, through which a running handler keeps its policy loaded across a reload.
     """
 
     @wraps(handler)

@@ -767,8 +767,11 @@ async def transfer_call(
     music: str = "",
     renegotiate: bool = False,
 ) -> None:
-    """Perform the call transfer that a REFER requests, and run the policy to route the INVITE to
-    the transfer target. See `Request.transfer` for the options.
+    """Perform the call transfer that a REFER requests.
+
+    The INVITE to the transfer target is routed by the policy. With `on_leave="cancel"`, that INVITE
+    is cancelled if the transferor hangs up before it is answered. See `Request.transfer` for the
+    other options.
     """
     call = await refer.transfer(on_leave, notify, music, renegotiate)
     if call is not None:

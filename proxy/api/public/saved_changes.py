@@ -59,8 +59,10 @@ class SavedChanges:
 
 
 def checkpoint_request_changes(relay: Relay, received: Message) -> SavedChanges:
-    """Return a checkpoint of the changes that the policy has made to a request so far, for
-    `roll_back_request_changes`.
+    """Return a checkpoint of the policy's changes to a request, for `roll_back_request_changes`.
+
+    `relay` is the request's forwarding state, which holds the changes. `received` is the request as
+    it arrived.
     """
     changes = relay.pending_header_changes
     saved = SavedChanges.__new__(SavedChanges)
@@ -75,11 +77,17 @@ def checkpoint_request_changes(relay: Relay, received: Message) -> SavedChanges:
 def roll_back_request_changes(
     relay: Relay, received: Message, saved: SavedChanges, target: Target | None
 ) -> bytes:
-    """Undo the policy's header and body changes made after the checkpoint `saved`, and return the
-    Request-URI as it was at that checkpoint.
+    """Undo the policy's header and body changes since the checkpoint `saved`.
 
-    With `target`, later header changes are kept, but for that target only. From, To and the body
-    cannot differ between targets, so they then stay as they are.
+    Return the Request-URI as it was at the checkpoint.
+
+    Args:
+        relay: The request's forwarding state, which holds the policy's changes.
+        received: The request as it arrived. ValueError is raised if `saved` is from another
+            request.
+        saved: The result of `checkpoint_request_changes`.
+        target: If given, this one target keeps the undone header changes. From, To and the body are
+            then not restored, because they cannot differ between targets.
     """
     if saved._received_message is not received:
         raise ValueError("these changes were saved from another request")
@@ -114,7 +122,10 @@ def _restore_headers(
 def _copy_header_changes_to_target(
     changes: HeaderChanges, saved: SavedChanges, target: Target
 ) -> None:
-    """Apply the header changes made since `saved` to the request for `target` only."""
+    """Copy the request's header changes since the checkpoint `saved` to one target.
+
+    `changes` holds all of the policy's header changes so far. From and To are not copied.
+    """
     changed_lines = {*changes.lines_to_insert} ^ {*saved._added_header_lines}
     names = [line.partition(b":")[0] for line in sorted(changed_lines)]
     names += [
