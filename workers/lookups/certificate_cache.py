@@ -1,4 +1,7 @@
-"""The STIR/SHAKEN certificate cache that all workers of a node share."""
+"""The cache of STIR/SHAKEN signer certificates.
+
+A node has only one, in the process that makes HTTP requests for all workers.
+"""
 
 from __future__ import annotations
 
@@ -66,10 +69,10 @@ class CertificateCache:
             self._valid_results_by_url.clear()
 
     def get(self, url: str, waiter: CertificateCallback) -> None:
-        """Get the STIR/SHAKEN certificate at a URL and pass the result to a callback.
+        """Get the STIR/SHAKEN certificate at `url` and pass the result to the callback `waiter`.
 
         The callback runs at once if the result is cached, and otherwise when the download has
-        ended.
+        ended. If too many downloads are in progress, it gets a failure at once.
         """
         now = time.time()
         for cache in (self._valid_results_by_url, self._failed_results_by_url):

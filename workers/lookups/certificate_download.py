@@ -1,5 +1,7 @@
-"""Downloads STIR/SHAKEN certificates. The caller chooses the URL, so only the hosts of configured
-repositories may have private IP addresses.
+"""Downloads STIR/SHAKEN certificates.
+
+The URL comes from an incoming SIP request and cannot be trusted. Hosts with private IP addresses
+are therefore rejected, unless they are configured as certificate repositories.
 """
 
 from __future__ import annotations

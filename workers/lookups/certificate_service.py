@@ -11,9 +11,10 @@ from workers.runtime.child import ChildProcessContext
 
 
 class CertificateService:
-    """Provides STIR/SHAKEN signer certificates to the workers, inside the `lookups` process.
+    """Downloads, validates and caches STIR/SHAKEN signer certificates for the workers.
 
-    It is only used if `[stir] authorities` is configured.
+    It runs in the process that makes the workers' HTTP requests, and is used only if `[stir]
+    authorities` is configured.
     """
 
     def __init__(self, process_context: ChildProcessContext) -> None:

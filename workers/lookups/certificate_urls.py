@@ -1,6 +1,7 @@
-"""The rules for certificate URLs, which the caller chooses (ATIS-1000074 §5.3.1).
+"""Checks whether a STIR/SHAKEN certificate URL may be fetched (ATIS-1000074 §5.3.1).
 
-They keep a caller from using this server to send requests into the provider's own network.
+The URL comes from the Identity header of an incoming request. The checks keep its sender from using
+this server to send HTTP requests into the provider's own network.
 """
 
 from __future__ import annotations

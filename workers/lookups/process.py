@@ -151,7 +151,11 @@ class HttpLookupService:
         self.send_result(query, 200, LOOKUP_OK, result.encode())
 
     def _start_certificate_lookup(self, query: HttpLookupRequest) -> None:
-        """Get a certificate from the cache or from its repository."""
+        """Start getting the STIR/SHAKEN certificate that a worker has asked for.
+
+        It comes from the cache or is downloaded, and is then sent to the worker. The lookup fails
+        at once if `[stir] authorities` is not set.
+        """
         self.process_context.heartbeat()  # applies a reload that the worker has already applied
         if self.process_context.config.stir.authorities is None:
             self.send_result(query, 0, LOOKUP_UNREACHABLE)
@@ -261,7 +265,10 @@ class HttpLookupService:
             self._resend_undelivered_results()
 
     def _log_push_failure(self, query: HttpLookupRequest, status: int, reason: str) -> None:
-        """Log a failed push, at most once a minute per service; token errors are not logged."""
+        """Log a failed push notification, at most once a minute per push service.
+
+        Failures caused by the phone's device token, such as an unknown token, are not logged.
+        """
         provider, now = orjson.loads(query.body or b"")["provider"], time.monotonic()
         if (
             status not in _PUSH_TOKEN_ERROR_STATUSES
@@ -273,7 +280,10 @@ class HttpLookupService:
             )
 
     def _resend_undelivered_results(self) -> None:
-        """Retry undelivered results, and schedule another retry if any remain."""
+        """Resend the lookup results that did not fit into their workers' inboxes.
+
+        If any still do not fit, another attempt is scheduled.
+        """
         self.result_sender.retry_pending(time.monotonic())
         self.is_result_resend_scheduled = len(self.result_sender.pending_messages) > 0
         if self.is_result_resend_scheduled:

@@ -80,7 +80,8 @@ class WebhookSender:
     def open_outbox(self) -> bool:
         """Open the file of queued webhook events, or reopen it if it has been replaced.
 
-        The timekeeper process writes this file. Return False if it does not exist.
+        Return False if the file does not exist. It is written by the process that runs the periodic
+        maintenance (the timekeeper).
         """
         try:
             inode = self.outbox_path.stat().st_ino
@@ -149,11 +150,11 @@ class WebhookSender:
     async def _is_event_invalid(
         self, session: ClientSession, rejected_event: list[UndeliveredEvent]
     ) -> bool:
-        """Return True if the webhook server rejects an event because the event is invalid.
+        """Find out whether the webhook server rejected an event because it is invalid; True if so.
 
-        A broken server would reject every event, so later events are posted as a test. If the
-        server accepts one of them, it is working, and `rejected_event` is posted again. The event
-        counts as invalid if it is rejected a second time.
+        The server might instead be broken and reject everything. To test that, later events are
+        posted. If the server accepts one, `rejected_event` (a batch of one event) is posted again.
+        It counts as invalid only if it is rejected a second time.
         """
         assert self.outbox is not None
         probe_events = (
@@ -190,7 +191,10 @@ class WebhookSender:
 
 
 def _build_webhook_body(batch: list[UndeliveredEvent]) -> bytes:
-    """Encode a batch of events as JSON, each with its ID and sequence number."""
+    """Build the JSON body of a webhook POST: `{"events": [...]}`.
+
+    The fields `id` and `number` (the sequence number) are added to each event.
+    """
     events = (
         b'{"id":"%b","number":%d,%b'
         % (pending_event.id, pending_event.sequence_number, pending_event.text[1:])
@@ -200,7 +204,11 @@ def _build_webhook_body(batch: list[UndeliveredEvent]) -> bytes:
 
 
 def build_webhook_headers(body: bytes, secret: str, now: int) -> dict[str, str]:
-    """Build the Standard Webhooks headers; the same body always gets the same ID."""
+    """Build the HTTP headers of a webhook POST, as defined by the Standard Webhooks specification.
+
+    `webhook-id` is a hash of the body, so a retry has the same ID. The request is signed only if
+    `secret` is not empty.
+    """
     name = "msg_" + hashlib.sha256(body).hexdigest()[:32]
     headers = {"webhook-id": name, "webhook-timestamp": str(now)}
     if secret:

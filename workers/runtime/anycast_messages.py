@@ -1,14 +1,15 @@
-"""Anycast: passes a SIP message to the node that has its transaction.
+"""Anycast: passes a SIP message to the cluster node that has its transaction.
 
-A worker hands it to the inter-node process (clusterer), which sends it on. The remote one puts
-it into the inbox of the worker that owns the call, as if it had arrived directly.
+A worker hands the message to its node's clusterer, the process that communicates with other nodes.
+The clusterer of the destination node puts the message into the inbox of the worker that owns the
+call, as if it had arrived directly.
 
 The format is: u16 node, u8 listener, u8 length of the sender's sockaddr, the sockaddr, the
 datagram. The node number is omitted on the link between nodes.
 
 A message of type `ANYCAST_BROADCAST_MESSAGE_TYPE` goes to all other nodes. On each of them, the
-worker that owns the call receives the sending node's number (u16) and the datagram. The copy of an
-INVITE goes to all workers.
+worker that owns the call receives the sending node's number (u16) and the datagram. A broadcast
+INVITE is delivered to all workers of each node.
 """
 
 from __future__ import annotations

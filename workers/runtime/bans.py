@@ -23,11 +23,11 @@ _WRONG_PASSWORD_COUNT_KEY_PREFIX: Final = "wrong"
 
 
 class SourceBanManager:
-    """The manager that bans source addresses, for exceeding a limit or at the policy's request.
+    """Bans source IP addresses that exceed a limit or that the routing policy asks to ban.
 
     A ban for exceeding the datagram rate applies only on this node. All other bans apply to the
-    whole cluster. The constructor's `shared` argument is the replicated table that stores the
-    cluster-wide bans and the counts of wrong passwords.
+    whole cluster. They are stored in the replicated table `shared`, which also counts the wrong
+    passwords per address.
     """
 
     def __init__(

@@ -219,9 +219,10 @@ class ChildSpec:
 
 
 def import_entry_point(module: str, name: str = "run") -> Callable[[ChildProcessContext], int]:
-    """Import a module and return one of its functions.
+    """Import `module` and return its function `name`, the main function of a child process.
 
-    The imported objects are permanent, so they are frozen out of garbage collection.
+    The imported objects live as long as the process, so `gc.freeze` excludes them from garbage
+    collection.
     """
     if module not in sys.modules:
         gc.disable()

@@ -53,14 +53,17 @@ def create_dialog_tracker(
 def create_subscription_store(
     process_context: ChildProcessContext, clock: HybridClock
 ) -> Subscriptions:
-    """Create the store of dialog event (BLF) subscriptions; requires dialog tracking."""
+    """Create the store of subscriptions to the dialog event package (BLF).
+
+    Call this only if dialog tracking is on, because the shared table does not exist otherwise.
+    """
     table, config = process_context.tables.subscriptions, process_context.config
     assert table is not None
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
 def dialog_rules_from_config(process_context: ChildProcessContext) -> DialogTrackingSettings:
-    """Build the dialog tracking rules from a child process's configuration."""
+    """Build the `DialogTrackingSettings` from the configuration of this process."""
     config = process_context.config
     nodes = config.is_data_kind_replicated("dialogs"), config.cluster.anycast
     return build_dialog_rules(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)

@@ -1,7 +1,7 @@
 """This node's gateways, loaded from `[gateways]` sections and from database tables.
 
-Workers, the timekeeper and control commands all build them from the same two sources, and read each
-gateway's state from the shared table.
+Every process that needs the gateways builds its own objects from these two sources. The state of
+each gateway is in shared memory, so all processes see the same state.
 """
 
 from __future__ import annotations
@@ -113,7 +113,11 @@ class GatewayDefinitionSource:
 
     @property
     def carriers(self) -> list[GatewayEntry]:
-        """The carriers in dr_carriers, each with its name and enabled flag."""
+        """The carriers (gateway lists) of the `dr_carriers` table.
+
+        Each is a `GatewayEntry` that has only a name and an `enabled` flag, so that an operator can
+        disable it like a gateway.
+        """
         table_data = self.data_from_database.get("carriers", {})
         return [
             build_carrier_entry(name, Carrier(*item).enabled) for name, item in table_data.items()
@@ -136,7 +140,8 @@ def build_gateway_set_definitions(
 ) -> GatewaySetsByName:
     """Build the gateway sets from the configuration and the rows read from database tables.
 
-    Account settings given for a gateway in any section apply to that gateway in all sets.
+    A gateway from a table can also be named in a `[gateways]` section. The carrier account settings
+    given there, such as credentials, then apply to it in every set read from a table.
     """
     groups: GatewaySetsByName = {}
     extra_fields = table_data.get("later", {})
@@ -223,7 +228,10 @@ def _build_register_contact(aor: str, our_name: str, gateway: Uri) -> str:
 
 
 def _aor_domain_uri(aor: str) -> str:
-    """Return the URI of the domain of an address of record (RFC 3261 §10.2)."""
+    """Return the Request-URI with which to register an address of record (RFC 3261 §10.2).
+
+    For example, `sip:alice@example.com` gives `sip:example.com`.
+    """
     scheme, _, rest = aor.partition(":")
     return f"{scheme}:{rest.rpartition('@')[2].partition(';')[0]}"
 
@@ -297,8 +305,16 @@ def build_router_from_dr_rules(
     members: list[Gateway],
     table: GatewayTable,
 ) -> DynamicRouter:
-    """Build the `DynamicRouter`, the equivalent of OpenSIPS' drouting module. It selects gateways
-    from the `dr_gateways` table by the number prefix rules in `dr_rules`.
+    """Build the `DynamicRouter`, the equivalent of OpenSIPS' drouting module.
+
+    It selects gateways by the number prefix rules in `dr_rules`.
+
+    Args:
+        route_table: The routing rules, by group and prefix.
+        table_data: The other data loaded from the database, including the carriers and each user's
+            routing group.
+        members: The gateways of the `dr_gateways` table.
+        table: The shared-memory table that records which gateways and carriers are disabled.
     """
     carriers = {name: Carrier(*item) for name, item in table_data["carriers"].items()}
     now, rows = int(time.time()), {}
@@ -379,14 +395,13 @@ def find_outdated_enable_overrides(
     previous: set[GatewayStateRecord],
     now_ms: int,
 ) -> set[GatewayStateRecord]:
-    """Return the operator's enable/disable overrides that are outdated.
+    """Return the outdated overrides that an operator has set to enable or disable gateways.
 
-    An override is outdated if the `enabled` value in the gateway's definition has changed since the
-    operator's command. It is ignored but not yet deleted, because other nodes may still have the
-    old definition.
+    An override is outdated once the `enabled` value in the gateway's definition has changed. It is
+    then ignored but not deleted, because other nodes may still have the old definition.
 
-    `previous` is the result of the last call. If the definition of a gateway in `previous` has
-    changed back, its override is deleted, so that it does not take effect again.
+    If that value changes back, the override would take effect again, so this function deletes it.
+    It detects that case with `previous`, the result of its last call.
     """
     commands = {
         item.gateway_or_node_key[-1]: item

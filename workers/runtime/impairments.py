@@ -1,7 +1,7 @@
 """Impairments: faults that keep a running node from authenticating, routing or billing.
 
-The storage process and the timekeeper detect them. The health check reports them, and the clusterer
-compares their severity with that of its peers.
+They are detected by the storage process and by the process that runs the periodic maintenance. The
+health check reports them. Cluster nodes compare their severity to decide on a failover.
 """
 
 from __future__ import annotations
@@ -53,9 +53,12 @@ class Impairment(NamedTuple):
 def list_impairments(
     storage_status: Mapping[str, Any], conditions: NamedSharedIntegers | None
 ) -> tuple[Impairment, ...]:
-    """Return the faults that currently impair this node's service, the most severe first. Database
-    faults come from `storage_status`, the storage process's report. A CDR file error comes from the
-    shared values in `conditions`.
+    """Return the faults that currently impair this node's service, the most severe first.
+
+    Args:
+        storage_status: The storage process's status report, which lists the database faults.
+        conditions: The node's health values in shared memory, which show whether the CDR file can
+            be written. None skips that check.
     """
     reasons = dict(storage_status.get(STATUS_KEY_FOR_IMPAIRMENTS, {}))
     if conditions is not None and (errno := read_health_value(conditions, CDR_FILE_ERRNO_KEY)):

@@ -29,9 +29,11 @@ _MESSAGE_RETRY_TIMEOUT_S: Final = 2.0  # after this, the message is no longer aw
 
 @enum.unique
 class InternalMessage(enum.IntEnum):
-    """The type of a message that another process of this node sends to a worker or the clusterer.
+    """The type of a message between the processes of one node.
 
-    A worker uses it to look up the handler in `WorkerContext.internal_message_handlers`.
+    The recipient is a worker or the process that communicates with other nodes (the clusterer). A
+    worker uses the type to look up the handler in `WorkerContext.internal_message_handlers`.
+
     Every type must be listed here, so that a number that is used twice fails at import.
     """
 
@@ -71,10 +73,13 @@ class InternalMessage(enum.IntEnum):
 def send_internal_message(
     process_context: ChildProcessContext, worker: int, message: int, data: bytes
 ) -> bool:
-    """Send a message to another process of this node. Return False if its inbox is full.
+    """Send a message to another process of this node. Return False if it could not be queued.
 
-    `worker` is the index of a SIP worker, or `CLUSTERER_PSEUDO_WORKER_INDEX` for the clusterer
-    process.
+    Args:
+        worker: The index of a SIP worker, or `CLUSTERER_PSEUDO_WORKER_INDEX` for the process that
+            communicates with other cluster nodes.
+        message: The message type, an `InternalMessage` value.
+        data: The payload.
     """
     if worker == CLUSTERER_PSEUDO_WORKER_INDEX and process_context.clusterer_mailbox is None:
         return False
@@ -99,8 +104,9 @@ def _push_message(
 
 
 def count_lost_message(process_context: ChildProcessContext) -> None:
-    """Count an inter-process message that was dropped because its recipient's inbox was full. The
-    timekeeper process logs this counter.
+    """Count an inter-process message that was dropped because its recipient's inbox was full.
+
+    The process that runs the periodic maintenance (the timekeeper) logs this counter.
     """
     process_context.tables.process_table.counters(process_context.process_table_row).add(
         IPC_MESSAGES_LOST_TO_FULL_INBOX, 1

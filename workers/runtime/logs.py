@@ -315,7 +315,7 @@ class LogSink:
 
     @property
     def backlog(self) -> bytes:
-        """The buffered lines that have not been written yet."""
+        """The buffered log lines that the destination has not accepted yet."""
         return bytes(self._write_buffer)
 
     def reopen(self) -> str:

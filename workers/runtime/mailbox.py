@@ -13,7 +13,10 @@ from workers.system.wakeups import wake_inbox_owner
 
 
 def push_and_wake(inbox: Inbox, eventfd: int, data: bytes) -> bool:
-    """Append an internal message to a ring and wake its reader; False if the ring is full."""
+    """Append a message to a shared-memory queue, and wake the queue's reader through `eventfd`.
+
+    Return False if the queue is full.
+    """
     if not inbox.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, data):
         return False
     wake_inbox_owner(inbox, eventfd)
@@ -22,29 +25,39 @@ def push_and_wake(inbox: Inbox, eventfd: int, data: bytes) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Mailbox:
-    """A shared-memory message ring and the eventfd that wakes its reader."""
+    """A message queue between processes: a ring buffer in shared memory, and an eventfd that wakes
+    its one reader.
+    """
 
     inbox: Inbox
     eventfd: int
 
     @classmethod
     def open(cls, size: int) -> Mailbox:
-        """Create an empty mailbox to share with child processes; `size` must be a power of two."""
+        """Create an empty mailbox to share with child processes.
+
+        `size` is its capacity in bytes and must be a power of two.
+        """
         return cls(Inbox.create(None, size), os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
 
     @classmethod
     def from_inherited_fds(cls, fds: tuple[int, ...], name: str) -> Mailbox:
-        """Adopt a mailbox inherited in an upgrade, given its ring and eventfd descriptors."""
+        """Open a mailbox that was inherited from the previous program version in a live upgrade.
+
+        `fds` holds two file descriptors: the shared memory with the messages, and the eventfd.
+        """
         ring, eventfd = fds
         return cls(Inbox.from_arena(Arena.inherit(ring, name)), eventfd)
 
     @property
     def fds(self) -> tuple[int, int]:
-        """The ring and eventfd descriptors, to hand over in an upgrade."""
+        """The file descriptors of the shared memory and the eventfd, to pass on in a live
+        upgrade.
+        """
         return self.inbox.arena.descriptor, self.eventfd
 
     def put(self, data: bytes) -> bool:
-        """Append a message and wake the reader; return False if the ring is full."""
+        """Append a message and wake the reader; return False if the mailbox is full."""
         return push_and_wake(self.inbox, self.eventfd, data)
 
     def clear_wakeup(self) -> None:

@@ -1,4 +1,8 @@
-"""This node's media relays (rtpengine), modelled as gateways that can be disabled."""
+"""This node's media relays (rtpengine) and whether each is enabled.
+
+Each relay is represented by a gateway object, so that the code which enables and disables gateways
+works for relays too.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Time recurrences of routing rules: `dr_rules_table.timerec`, OpenSIPS' form of RFC 2445.
+"""Time recurrences of routing rules: `dr_rules.timerec`, OpenSIPS' form of RFC 2445.
 
 `timezone|dtstart|dtend|duration|freq|until|interval|byday|bymonthday|byyearday|byweekno|bymonth`
 
@@ -82,9 +82,9 @@ class RoutingRuleProvider(Protocol):
 
 
 class TimeBasedRuleActivator:
-    """Keeps track of which time conditions of routing rules (`dr_rules_table.timerec`) apply now.
+    """Keeps track of which time conditions of routing rules (`dr_rules.timerec`) apply now.
 
-    The result is stored as one flag per time recurrence in the routing snapshot.
+    It stores one flag per condition in the shared route table, where the workers read it.
     """
 
     def __init__(self) -> None:
@@ -218,11 +218,13 @@ def _parse_recurrence(text: str) -> TimePredicate:
 
 
 def _enclosing_calendar_period(parts: list[str]) -> Any:
-    """Return the calendar period (day, week, month or year) that bounds a recurring time window.
+    """Return the calendar period at whose end a recurring time window without an end time closes.
 
-    `parts` holds the fields of the `timerec` value, starting with the frequency. The result is a
-    dateutil rrule frequency, normally that same frequency. If the fields select days or weeks, the
-    result is DAILY. If they select only months, a yearly frequency becomes MONTHLY.
+    The result is a dateutil frequency constant, normally the recurrence's own frequency. It is
+    DAILY if the recurrence selects particular days or weeks. It is MONTHLY if a yearly recurrence
+    selects only months.
+
+    `parts` holds the fields of the `timerec` value, starting with the frequency.
     """
     frequency, _, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
     rrule_frequency = _parse_frequency(frequency)
@@ -237,12 +239,15 @@ def _make_latest_occurrence_finder(
     """Return a function that finds when a recurring time window most recently started.
 
     The function takes a Unix time in minutes. It returns the latest start up to the end of that
-    minute, or None if there is none.
+    minute, or None if there is none. For daily and weekly rules, it searches only the last two days
+    or weeks.
 
-    For daily and weekly rules, only the occurrences of the last two days or weeks are generated.
-
-    `interval` (every Nth period) is applied here and not by `rule`. dateutil's rrule would
-    otherwise keep searching for a day that the interval always skips.
+    Args:
+        rule: The recurrence, without its interval.
+        start: The time at which the recurrence begins.
+        frequency: The period of the recurrence, as a dateutil constant such as DAILY.
+        interval: N if the window occurs only in every Nth period. It is not part of `rule`, because
+            dateutil would keep searching for a day that the interval always skips.
     """
     # For a date such as 30 February, rrule searches until the year 9999, so start close to it.
     far_future_start = start.replace(year=_FAR_FUTURE_LEAP_YEAR, tzinfo=None)

@@ -29,5 +29,7 @@ class ReloadOutcome(NamedTuple):
         return cls(**json.loads(page.read() or b"{}"))
 
     def write(self, page: SharedByteString) -> None:
-        """Write this reload outcome to shared memory, where `sipherd reload` reads it."""
+        """Write this reload outcome as JSON to the shared memory `page`, for `sipherd reload` to
+        read.
+        """
         page.write(json.dumps(self._asdict()).encode())

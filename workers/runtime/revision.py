@@ -41,7 +41,10 @@ class ConfigRevision:
     policy_bytecode: bytes
 
     def to_bytes(self) -> bytes:
-        """Serialize the revision; only the same program version can read the result."""
+        """Serialize the settings and the compiled policy with pickle.
+
+        Only the same program version can read the result.
+        """
         return pickle.dumps(self)
 
     @staticmethod

@@ -1,11 +1,10 @@
 """A worker's non-blocking client for database queries, which the storage process runs.
 
-Each query has an ID and a `PendingResult`, the future that receives its result. The result arrives
-in one or more messages in the worker's inbox.
+Each query has an ID and a future (`PendingResult`) that receives its result. The result arrives in
+one or more messages in the worker's inbox.
 
-If a query times out, its `PendingResult` is finished with `TIMED_OUT`. If the result arrives later
-and the `PendingResult` can still use it, the `PendingResult` is finished a second time with that
-result.
+A future can be completed twice. On a timeout it receives `TIMED_OUT`. If the real result arrives
+later and is still of use, the future receives that too.
 """
 
 from __future__ import annotations

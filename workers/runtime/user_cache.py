@@ -78,7 +78,7 @@ def get_subscriber_cache(
 
 
 def clear_subscriber_cache(process_context: ChildProcessContext, cache: UserCache) -> None:
-    """Clear the subscriber cache, so that the next request queries the database."""
+    """Remove all cached subscriber credentials, so that they are read from the database again."""
     for rows in iter_batches(cache.table.scan, _CACHE_ENTRIES_PER_SCAN_BATCH):
         for key, _ in rows:
             cache.invalidate(key)
@@ -88,9 +88,15 @@ def clear_subscriber_cache(process_context: ChildProcessContext, cache: UserCach
 def invalidate_peer_credentials(
     process_context: ChildProcessContext, user: str, realm: str, is_removed: bool, table: str = ""
 ) -> bool:
-    """Tell all other nodes to drop the cached credentials of `user` in `realm`. `is_removed` is
-    True if the user was deleted. If `table` is given, the nodes reload that table instead. Return
-    False if the inbox of the cluster replication process is full.
+    """Tell all other cluster nodes to drop the cached credentials of `user` in `realm`.
+
+    Return False if the request was lost because the inbox of the cluster replication process is
+    full.
+
+    Args:
+        is_removed: True if the user was deleted.
+        table: The name of a cached database table, such as `domain`. If it is given, the nodes
+            reload that table instead of dropping credentials.
     """
     if process_context.clusterer_mailbox is None:
         return True

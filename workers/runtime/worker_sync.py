@@ -1,9 +1,8 @@
-"""Lets a process wait until all workers use the latest domains, addresses, dialplan or gateways
-from the database.
+"""Lets a process wait until all workers use the latest data loaded from the database.
 
-Workers check for new tables only once a second. A sync message makes them check at once. Its
-payload is the address of a Unix datagram socket, to which each worker sends its slot number when it
-is done.
+That data is the domains, addresses, dialplan or gateways. Workers normally check for new data once
+a second, and a sync message makes them check at once. The message holds the address of a Unix
+datagram socket. Each worker confirms by sending its worker index to that socket.
 """
 
 from __future__ import annotations
@@ -23,13 +22,14 @@ _SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops me
 def make_workers_apply_latest_data(
     process_context: ChildProcessContext, message: InternalMessage
 ) -> None:
-    """Ask all workers to apply the latest database tables or gateways, and wait until they have.
+    """Make all workers use the latest data loaded from the database, and wait until they confirm.
 
-    `message` selects whether they apply the tables or the gateways.
+    `message` selects the data: either the gateways and routes, or the cached tables such as
+    `domain` and `address`.
 
-    A timeout is not an error. A worker that does not confirm may be being replaced, and its
-    replacement loads the tables when it starts. Or it may run an older program version, whose
-    periodic check finds the new tables before the timeout.
+    A timeout is not an error, because a worker that does not confirm gets the data anyway. If the
+    worker is being replaced, its replacement loads the data at startup. If it runs an older program
+    version, its periodic check finds the data before the timeout.
     """
     waiting = set(process_context.tables.worker_table.active_slots())
     deadline = time.monotonic() + _WORKER_CONFIRMATION_TIMEOUT_S

@@ -1,10 +1,10 @@
-"""An index that keeps one row per call in `acc` and `missed_calls`.
+"""Prevents duplicate rows for one call in the CDR tables `acc` and `missed_calls`.
 
 Several nodes may write a CDR for the same call, and those tables have no column for the dialog ID.
 The extra table `sipherd_cdr_index` therefore records how to find the row of each recent call.
 
-It also records the rank of the call's CDR. The rank decides which of two CDRs for one call is kept
-(proxy/dialog/supersession.py).
+It also records a precedence value for the CDR, which decides which of two CDRs for one call is kept
+(see proxy/dialog/supersession.py).
 
 If two nodes insert the same call at the same moment, one transaction violates the index's primary
 key and is retried.

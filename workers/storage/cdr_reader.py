@@ -84,8 +84,9 @@ class CdrFileReader:
         Return (start position, path, open file) for each. `stack` closes the files. Compressed
         files are left out unless `includes_compressed` is set.
 
-        Files that start with the same CDR are copies and are listed together. Otherwise the reader
-        would return to a later copy of a file that it has already finished.
+        During a rotation, the same CDRs can be in two files, which are recognized by their first
+        CDR. Such copies are listed next to each other, so that the reader does not return to CDRs
+        that it has already read.
         """
         paths = self._list_files()
         copies_by_start: dict[CdrFilePosition, list[tuple[Path, BufferedIOBase]]] = {}
@@ -141,7 +142,11 @@ def _start_position(file: BufferedIOBase) -> CdrFilePosition | None:
 
 
 def _read_lines(file: BufferedIOBase, position: int) -> Iterator[bytes]:
-    """Yield a batch of complete lines, up to the end of the file or of its readable part."""
+    """Yield the lines of a CDR file from the byte offset `position`, as many as one transaction
+    takes.
+
+    Reading stops early at an incomplete line or at damaged gzip data.
+    """
     with suppress(*_DAMAGED_GZIP_ERRORS):
         file.seek(position)
         for _ in range(CDRS_PER_SQL_TRANSACTION):

@@ -138,9 +138,9 @@ class CdrTableWriter:
         return has_more
 
     def _write_batch(self, database: Database) -> bool:
-        """Write the next batch of CDRs, retrying in ASCII if the database rejects it.
+        """Write the next batch of CDRs to a database. Return False if there was nothing to write.
 
-        Return False if there was nothing to write.
+        If the database rejects the batch, it is written again with non-ASCII characters escaped.
         """
         copy_batch = partial(
             self._copy_cdr_batch_to_tables, self._cdr_file_reader_by_database[database]

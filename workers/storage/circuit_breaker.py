@@ -105,7 +105,11 @@ class MonitoredDatabase:
         raise NotImplementedError
 
     def is_available(self) -> bool:
-        """Return True if the database may be used, starting a background probe if it was down."""
+        """Return True if the database is up and the operator has not disabled it.
+
+        If it is down and a retry is due, this starts a connection test in a background thread.
+        Calls return True again once that test has succeeded.
+        """
         if not self.breaker.consecutive_failure_count or self._has_probe_succeeded is True:
             return self.breaker.is_enabled
         if self._has_probe_succeeded is None and self.breaker.allows_attempt(time.monotonic()):

@@ -417,7 +417,11 @@ def _prepare_mysql_reader(connection: Any, _record: Any) -> None:
 
 
 def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
-    """Set MySQL timeouts so that a disconnected node holds no locks and lock waits are short."""
+    """Set the timeouts of a new MySQL connection that is used for writing.
+
+    One timeout makes the server release this node's locks if the node becomes unreachable. The
+    other limits how long this node waits for a lock.
+    """
     # MySQL has no idle transaction timeout
     idle_limit_sql = f"wait_timeout = {MAX_CONNECTION_IDLE_S:.0f}"
     if "MariaDB" in connection.get_server_info():

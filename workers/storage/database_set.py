@@ -164,7 +164,10 @@ class DatabaseSet:
             group.select_active_databases()
 
     def schedule_dialog_table_rewrite(self) -> None:
-        """Schedule a rewrite of all active dialogs and the deletion of all other dialog rows."""
+        """Schedule a rebuild of the `dialog` table in each database from the dialogs in memory.
+
+        The row of every active dialog will be written again, and the other rows will be deleted.
+        """
         for mirrored_table in self.mirrored_tables:
             if isinstance(mirrored_table, DialogSqlMirror):
                 mirrored_table.needs_full_table_rewrite = True
@@ -186,8 +189,8 @@ class DatabaseSet:
     def queue_changes(self, changes: list[TableChange]) -> None:
         """Queue changed in-memory records to be written to the databases.
 
-        They are queued for every database whose contents this node knows, even if it is temporarily
-        down.
+        A database that is temporarily down is included. One that has not been synchronized with
+        memory is skipped, because the synchronization will find the changes.
         """
         for mirrored_table in self.mirrored_tables:
             if mirrored_table.is_in_sync:
@@ -202,7 +205,8 @@ class DatabaseSet:
                         mirrored_table.queue_records_of_lock_stripe(change.lock_stripe_index)
 
     def queue_all_records_for_writing(self) -> None:
-        """Queue every in-memory record to be written to each database whose copy of it is outdated.
+        """Recheck all in-memory records, and queue those that are outdated in a database for
+        writing.
 
         This is needed when notifications of table changes were missed.
         """
@@ -278,12 +282,12 @@ class DatabaseSet:
         """Return, for each in-memory table, the record version below which tombstones can be
         purged.
 
-        A tombstone marks a deleted record in memory. It is needed until the deletion has been
-        written to the databases.
+        A tombstone marks a deleted record in memory, and is needed until the deletion has been
+        written. The deletion of a contact must reach every database, because even one that is not
+        in use may still hold the contact. The deletion of a dialog must reach only one database.
 
-        For registrations, this includes databases that are not in use, because they may still hold
-        the removed contact. For dialogs, one database is enough. No tombstone is kept longer than
-        the maximum registration time or the default dialog timeout.
+        No tombstone is kept longer than the maximum registration time (contacts) or the default
+        dialog timeout (dialogs).
         """
         config, versions = self.process_context.config, {}
         for table_id, combine, max_lifetime_s in (

@@ -145,11 +145,11 @@ class DialogSqlMirror(SqlMirror):
         return ascii_only_row(row)
 
     def reconcile_with_database(self) -> int:
-        """Compare the in-memory dialogs with the database; return the number of changed records.
+        """Synchronize the in-memory dialogs with the `dialog` table; return how many changed in
+        memory.
 
-        If `needs_full_table_rewrite` is set, the rows of all active dialogs are marked as outdated
-        so that they are written again. Unreadable rows are then treated as this node's own rows, so
-        that they are deleted.
+        The `dlg_restore_db` command sets `needs_full_table_rewrite`. In that case, the rows of all
+        active dialogs are written again, and rows that cannot be parsed are deleted.
         """
         changed = super().reconcile_with_database()
         for key, known_rows in (
@@ -267,7 +267,8 @@ class DialogSqlMirror(SqlMirror):
 
 
 def _row_id_and_version(row: LocationRow) -> list[tuple[int, int]]:
-    """Return `[(dlg_id, version)]` for a row. It is a list because the callers need the pairs of
-    all rows of a record, and a dialog has only one row.
+    """Return the ID and version of a `dialog` row, as the one-item list `[(dlg_id, version)]`.
+
+    The callers expect a list because other kinds of record can have several rows.
     """
     return [(int(row["dlg_id"]), read_row_version(row))]

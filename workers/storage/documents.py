@@ -80,7 +80,7 @@ def encode_location_document(
 ) -> LocationDocument:
     """Build the JSON document that stores a valid location record in a key-value database.
 
-    `max_contact_lifetime_s` is the maximum registration time, which determines how long removed
+    `max_registration_s` is the maximum registration time, which determines how long removed
     contacts are remembered.
     """
     bindings = decode(record)
@@ -95,7 +95,10 @@ def encode_location_document(
 
 
 def decode_location_document(document: bytes) -> bytes | None:
-    """Extract the location record from a document, or return None if it is invalid."""
+    """Extract an AoR's binary location record from the JSON document read from a key-value store.
+
+    Return None if the document or the record is invalid.
+    """
     try:
         record = b64decode(orjson.loads(document)["record"], validate=True)
     except (ValueError, KeyError, TypeError, Error):
@@ -107,8 +110,8 @@ def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> in
     """Return the Unix time at which an AoR's document expires, or 0 if a contact is permanent.
 
     The document must outlive all its contacts and tombstones (markers of removed contacts). A
-    tombstone is kept for `max_contact_lifetime_s` after the removal, because the removed contact
-    cannot be valid for longer.
+    tombstone is kept for `max_registration_s` after the removal, because the removed contact cannot
+    be valid for longer.
     """
     expires_at = 0
     for binding in bindings:

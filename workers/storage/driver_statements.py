@@ -31,7 +31,11 @@ def query_sqlite(
     parameters: Sequence[SqlParameters],
     count_statement: StatementCounterCallback,
 ) -> ResultSets:
-    """Run an SQL query on SQLite once for each set of parameter values, and yield each result."""
+    """Run an SQL query on SQLite once for each set of parameter values, and yield each result.
+
+    A result is a pair of column names and rows. `count_statement` is called with the start time of
+    each query, for the statistics.
+    """
     driver: Any = connection.connection.dbapi_connection
     template, names = _sqlite_template(statement)
     with closing(driver.cursor()) as cursor:

@@ -417,7 +417,10 @@ def _parse_group_ids(row: Row) -> list[GroupId]:
 
 
 def _parse_sort_alg(row: Row) -> str:
-    """Return the `sort_alg` letter that sets the order of a gateway list (default "N")."""
+    """Return the letter in a row's `sort_alg` column, which says how its gateways are ordered.
+
+    The default is "N", which keeps the order in which they are listed.
+    """
     return read_text_column(row, "sort_alg")[:1].upper() or "N"
 
 
@@ -479,7 +482,11 @@ def _parse_relay_socket(text: str, set_id: GroupId) -> str:
 
 
 def _username_column(row: Row, column: str) -> str:
-    """Return a username column, rejecting a number that a spreadsheet has rounded."""
+    """Return the username in a row's column.
+
+    Raise ValueError if it is in scientific notation, such as 4.93E+11. That happens when a
+    spreadsheet has treated a long phone number as a number and dropped digits.
+    """
     name = read_text_column(row, column)
     if _SCIENTIFIC_NOTATION.fullmatch(name):
         raise ValueError(
@@ -509,7 +516,11 @@ def _non_negative_column(row: Row, column: str) -> int:
 def _parse_integer(
     value: Any, default: int, column: str, limit: int = _NUMERIC_COLUMN_VALUE_LIMIT
 ) -> int:
-    """Parse a column value such as 10, "10" or 10.0 as an integer, with a default if empty."""
+    """Parse a column value such as 10, "10" or 10.0 as an integer; return `default` if it is empty.
+
+    Raise ValueError, naming `column`, if it is not an integer or its absolute value is `limit` or
+    more.
+    """
     text = "" if value is None else str(value).strip().removesuffix(".0")
     if not text:
         return default

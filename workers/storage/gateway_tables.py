@@ -264,8 +264,10 @@ def _gateway_set_switches_db_table(
 
 
 def _to_snapshot_tuple(gateway_or_carrier: GatewayEntry | Carrier) -> tuple[Any, ...]:
-    """Convert a gateway or carrier to a tuple for the snapshot file through which all processes
-    read the routing data.
+    """Convert a gateway or carrier to a plain tuple, for storing it in the routing snapshot.
+
+    The snapshot is the file from which all processes read the routing data. A gateway's tuple has
+    only the fields that older program versions know.
     """
     return (
         gateway_or_carrier.fields_known_to_old_versions
@@ -320,10 +322,10 @@ class _GatewayTableReader:
         return self._connection.execute(text(f"SELECT 1 FROM {table} LIMIT 1")).first() is not None
 
     def actual_table_name(self, table: str) -> str:
-        """Return the name of the database table to read for the configured gateway table `table`.
+        """Return the name of the database table from which to read a configured gateway table.
 
-        The name is unchanged, except that Kamailio's `uacreg` replaces a missing or empty
-        `registrant` table.
+        This is normally `table` itself. If `table` is `registrant` and is missing or empty,
+        Kamailio's `uacreg` table is used instead, if it exists.
         """
         if table != "registrant" or "uacreg" not in self._kamailio_tables.existing_tables:
             return table

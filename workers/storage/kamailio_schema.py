@@ -130,11 +130,14 @@ class KamailioSchemaDetector:
                 yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
 
     def sql_to_restore_original_schema(self, versions: Mapping[str, int]) -> Iterator[str]:
-        """Yield SQL statements that undo an earlier sipherd release's changes to Kamailio's tables.
+        """Yield SQL statements that repair Kamailio's tables after an earlier sipherd release
+        altered them.
 
-        `sipherd db upgrade` of that release altered these tables. The statements restore Kamailio's
-        table versions, and drop added columns only if they make Kamailio's inserts fail. `versions`
-        maps each table name to its current number in the `version` table.
+        `sipherd db upgrade` of that release changed table versions and added columns. The
+        statements restore Kamailio's versions, and drop those added columns that make Kamailio's
+        inserts fail.
+
+        `versions` maps each table name to its current number in the `version` table.
         """
         for table, version in schema.TABLE_VERSIONS.items():
             name = table.name

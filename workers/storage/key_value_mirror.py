@@ -61,7 +61,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
 
     @property
     def max_contact_lifetime_s(self) -> int:
-        """The maximum lifetime of a contact, in seconds."""
+        """The longest time for which a contact can be registered, in seconds."""
         return self.process_context.config.max_registration_seconds
 
     def _run_store_operation(self, operation: Callable[..., ResultT], *values: Any) -> ResultT:
@@ -143,17 +143,19 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     def _plan_writes(
         self, keys: list[bytes], force_write: bool, unmerged_records: dict[bytes, bytes]
     ) -> tuple[list[ConditionalDocumentWrite], list[bytes]]:
-        """Decide which location records must be written to the key-value store, which holds one
-        document per AoR.
+        """Decide which AoRs must be written to the key-value store, which has one document per AoR.
 
         Return the documents to write, and the AoRs whose stored documents must be read first.
 
-        A read is needed if a record differs from the stored version but has no newer contact.
-        Either a contact has expired, or the change came from another node that has yet to write it.
-        `force_write` skips this read.
+        An AoR is read first if it differs from the stored version but has no newer contact. That
+        happens when a contact has expired, or when the change came from another node that has yet
+        to write it.
 
-        `unmerged_records` holds stored records that did not fit into the in-memory table. Their
-        contacts are included in the new documents.
+        Args:
+            keys: The AoRs to consider.
+            force_write: Write every AoR that differs, without reading it first.
+            unmerged_records: The stored records that did not fit into the in-memory table, by AoR.
+                Their contacts are included in the new documents.
         """
         changes, keys_to_read_first = [], []
         for key in keys:
@@ -195,9 +197,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     # -- Reading from the store ------------------------------------------------------------------
 
     def _merge_document(self, key: bytes, document: bytes) -> bool:
-        """Merge a document from the key-value store into the in-memory location table.
+        """Merge an AoR's registrations from the key-value store into the in-memory location table.
 
-        Return True if this node has data that the document lacks.
+        `key` is the AoR, and `document` is its stored JSON. Return True if this node has data that
+        the document lacks.
 
         Raise ShmError if the table cannot hold the record. The document's version is then not
         remembered. A later compare-and-set write therefore fails instead of overwriting contacts
@@ -304,10 +307,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                     self.report_bad_record("row not loaded", key, error)
 
     def reconcile_with_database(self) -> int:
-        """Load all registrations from the key-value store; return the change in the contact count.
+        """Load all registrations from the key-value store into memory.
 
-        On a failover from another key-value store to this standby one, the method returns at once
-        and the load continues in the background.
+        Return by how much the number of contacts in memory has changed. If this store was a standby
+        and has just become active in a failover, return at once and continue loading in the
+        background.
         """
         was_standby = self.is_standby
         self.discard_cached_database_state()
@@ -330,10 +334,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         self.is_standby = True
 
     def discard_cached_database_state(self) -> None:
-        """Forget which registrations the key-value store is known to contain, drop the pending
-        writes, and clear the store's standby flag.
+        """Reset this mirror, so that the next use of the key-value store starts with a full load.
 
-        Its next use then starts with a full load.
+        This discards the remembered versions of the stored AoRs and the pending writes. The store
+        also no longer counts as a standby.
         """
         super().discard_cached_database_state()
         self.is_standby = False
@@ -371,25 +375,25 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             yield True
 
     def set_last_fully_written_at(self, unix_time: int) -> None:
-        """Do nothing, so that the in-memory location table keeps its tombstones.
+        """Do nothing, so that the in-memory location table keeps its markers of removed contacts.
 
-        A tombstone is the marker of a removed contact. The base class records the time up to which
-        all changes were written, and the table then purges older tombstones.
+        The base class records the time up to which all changes were written, which allows older
+        markers (tombstones) to be purged from memory. That is safe with an SQL database, which
+        stores tombstones in a separate table.
 
-        That is safe with an SQL database, which stores tombstones separately. A key-value store has
-        them only inside each AoR's document, so they must stay in the in-memory record from which
-        the document is written.
+        A key-value store has the tombstones only inside each AoR's JSON document. That document is
+        written from memory, so purging them in memory would remove them from the store too.
         """
 
 
 class KeyValueServerGroup(DatabaseFailoverGroup):
     """A group of key-value servers, of which one is the master and the others are replicas.
 
-    There is no failback. A former master may come back and still act as a master, but it is then
-    about to become a replica or was started by mistake. The node therefore stays with the active
-    server.
+    At startup, every node chooses the server with the most recent write. It stays with that server
+    until it fails, and there is no failback.
 
-    At startup, every node chooses the server with the most recent write.
+    The reason is that a former master can come back and still accept writes. Such a server is about
+    to become a replica or was started by mistake, so it must not be used.
     """
 
     def databases_by_preference(self) -> list[MirroredDatabase]:
@@ -405,7 +409,9 @@ class KeyValueServerGroup(DatabaseFailoverGroup):
 
 
 def _last_write_time(store: MonitoredDatabase) -> int:
-    """Return the time of a store's last write, or 0 if it is down or not a master."""
+    """Return the time of the last write to a key-value server, or 0 if it is down or is a
+    replica.
+    """
     assert isinstance(store, KeyValueLocationStore)
     try:
         return store.run_operation(store.last_write_time)

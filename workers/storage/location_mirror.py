@@ -232,10 +232,10 @@ class LocationSqlMirror(SqlMirror):
         )
 
     def on_reload(self) -> None:
-        """Apply a reloaded configuration.
+        """Apply a reloaded configuration to the way in which `location` rows are stored.
 
-        With `use_domain` off, rows omit the default domain. If that changes, the affected rows are
-        rewritten.
+        With `[storage] use_domain` off, rows omit the default domain. If the reload changes that
+        setting or the default domain, the affected rows are written again.
         """
         old_domain = self.omitted_domain
         self._apply_domain_settings()
@@ -389,10 +389,11 @@ class LocationSqlMirror(SqlMirror):
         self.hashes_of_rejected_writes.update(aor_change_hash(key, version) for version in versions)
 
     def map_deleted_ids_to_new_rows(self, batch: WriteBatch) -> dict[int, LocationRow]:
-        """Find the `location` rows that `batch` deletes and writes again under another ID. Return
-        the new rows, keyed by the ID of the deleted row for the same contact.
+        """Return the new `location` row that replaces each row deleted by `batch`, by the deleted
+        row's ID.
 
-        The rows are compared by content, because OpenSIPS assigns ids differently.
+        A new row replaces a deleted one if both describe the same contact. Their IDs can differ,
+        because OpenSIPS assigns IDs differently than sipherd.
         """
         if not batch.rows_to_upsert or not batch.rows_to_delete:
             return {}
@@ -567,16 +568,16 @@ class LocationSqlMirror(SqlMirror):
         return sum(self._load_aor(key, loaded) for key, loaded in bindings_by_aor.items())
 
     def _version_for_opensips_row(self, key: bytes, binding: Binding) -> int:
-        """Return a replication version for a `location` row that OpenSIPS wrote and that therefore
-        has none. The version decides whether the row or the contact in memory is kept: the higher
-        one wins.
+        """Return a replication version for a `location` row that OpenSIPS wrote without one.
 
-        The version is normally derived from the row's modification time. That time may be too
-        early, because OpenSIPS may use another time zone.
+        The version decides whether the row or the same contact in memory is kept: the higher one
+        wins. It is normally derived from the row's modification time. That time may be too early,
+        because OpenSIPS may use another time zone.
 
-        If memory holds a different version of the contact from before this server started, the row
-        gets at least the startup version and so takes precedence. Only one of the two servers runs
-        at a time, so OpenSIPS wrote the row while sipherd was stopped.
+        The row must win against a different version of the contact that was in memory before this
+        server started. It then gets at least the version that corresponds to the startup time.
+        OpenSIPS and sipherd never run at the same time, so the row was written while sipherd was
+        stopped and is the newer one.
         """
         version = record_version_for_time(binding.modified_at) or 1
         payload = self.table.read_with_commit_stamp(key)[0]
@@ -592,7 +593,8 @@ class LocationSqlMirror(SqlMirror):
         return version
 
     def _load_aor(self, key: bytes, loaded_bindings: list[LoadedBinding]) -> bool:
-        """Merge one AoR's `location` rows into its in-memory record; return True if that changed.
+        """Merge one AoR's `location` rows into its in-memory record; return True if the record
+        changed.
 
         If the in-memory table has no room for the rows, they are ignored entirely, so that they are
         not later deleted from the database as obsolete.

@@ -63,12 +63,16 @@ class WriteBatch:
     def split_by_row(self, new_row_by_deleted_id: dict[int, LocationRow]) -> Iterator[WriteBatch]:
         """Split a rejected write batch into small batches, so one bad row cannot block the rest.
 
-        `new_row_by_deleted_id` maps the ID of a deleted row to the new row that replaces it. The
-        first batch holds the tombstones and the deletions that have no replacement. Each further
-        batch holds one new row and the deletions of the rows that it replaces.
+        The first batch holds the tombstones (markers of removed contacts) and the deletions of rows
+        that are not replaced. Each further batch holds one new row and the deletions of the rows
+        that it replaces.
 
-        Refresh-only updates need no batch, because after a failed transaction a record is written
-        as whole rows.
+        Updates that only refresh a registration are left out, because after a failed transaction a
+        record is written as whole rows.
+
+        Args:
+            new_row_by_deleted_id: The new row that replaces each deleted row, by the deleted row's
+                ID.
         """
         rest = WriteBatch()
         rest.tombstones = self.tombstones
@@ -179,10 +183,10 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         raise NotImplementedError
 
     def load_rows(self, rows: list[LocationRow]) -> int:
-        """Load rows into the in-memory table and return the number of changed records.
+        """Load database rows into the in-memory table and return the number of changed records.
 
-        Loaded rows are recorded in `db_state_by_key`. Rows that the table cannot hold are left
-        alone.
+        Subclasses implement this. They must note the loaded rows in `db_state_by_key`, which tracks
+        what the database contains. Rows that cannot be loaded stay in the database unchanged.
         """
         raise NotImplementedError
 

@@ -91,11 +91,10 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
 
 
 def _registration_lifetime_s(row: Any) -> int:
-    """Return a `location` row's `expires` minus its `last_modified`, in seconds.
+    """Estimate a contact's registration lifetime in seconds from its `location` row.
 
-    This is the contact's registration lifetime plus an error. `last_modified` is a DATETIME without
-    a time zone and is read as UTC, so the result is off by the writer's UTC offset. Return 0 if the
-    row is invalid.
+    The estimate is `expires` minus `last_modified`. It is off by the writer's UTC offset, because
+    `last_modified` has no time zone and is read as UTC. Return 0 if the row is invalid.
     """
     try:
         modified = row.last_modified
@@ -152,7 +151,10 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
 
 
 def _check_subscriber_rows(connection: Connection, config: Config) -> Iterator[str]:
-    """Yield a message if subscribers have only plaintext passwords that would be ignored."""
+    """Yield a warning if some users could not authenticate because they have no HA1 hash.
+
+    Their plaintext passwords are used only if `[auth] calculate_ha1` is on.
+    """
     table = schema.subscriber_table.c
     plaintext_query = select(func.count()).where(table.ha1 == "", table.password != "")
     count = connection.execute(plaintext_query).scalar_one()

@@ -75,14 +75,14 @@ class PolicySqlSession:
     ) -> None:
         """Run an SQL query for each set of values in `parameters`; append the results to `results`.
 
-        The call may return before all sets have run, and the caller then calls it again. If
-        `results` already has N entries, the first N sets are skipped.
+        One call may process only some of the sets, but it appends at least one result or raises an
+        exception. Call it again with the same list to continue.
 
-        Each call appends at least one result or raises an exception. An exception belongs to the
-        first set that has no result yet.
-
-        `timeout_s` is the time limit. Column values are encoded as text, or with their type if
-        `is_typed` is set.
+        Args:
+            timeout_s: The time limit for this call.
+            is_typed: Encode column values with their type instead of as text.
+            results: The results so far. If it has N entries, the first N sets are skipped. An
+                exception belongs to the first set that has no result.
         """
         deadline = time.monotonic() + timeout_s
 

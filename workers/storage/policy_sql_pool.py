@@ -124,8 +124,9 @@ class PolicySqlPool:
             thread.start()
 
     def _batching_state(self, statement: str, now: float) -> StatementBatchingState | None:
-        """Return the batching state of an SQL statement, or None if the statement must not be
-        batched at present.
+        """Return the object that tracks the batching of an SQL query, or None if it must run alone.
+
+        A query runs alone if it has not run before, or if it was recently slow.
         """
         state = self._batching_state_by_statement.get(statement)
         return state if state is not None and now >= state.batching_allowed_at else None
@@ -185,13 +186,15 @@ class PolicySqlPool:
             signal_eventfd(self.wake_fd)
 
     def wait_for_next_batch(self, databases: list[tuple[Database, Database]]) -> PolicySqlBatch:
-        """Wait for the next batch of SQL jobs and return it.
+        """Wait for the next batch of a policy's SQL statements and return it.
 
         While waiting, the thread tries to reconnect to databases that have failed. Otherwise the
         first query after an outage would fail, even if it came much later.
 
-        `databases` has one pair per database: this thread's `Database` object and the main loop's.
-        The main loop's object shows whether the operator has disabled the database.
+        Args:
+            databases: Two `Database` objects for each database. The first is this thread's
+                connection. The second belongs to the main loop and shows whether the operator has
+                disabled the database.
         """
         while True:
             failed = [
@@ -208,7 +211,10 @@ class PolicySqlPool:
                 )
 
     def stop_adding_to_batch(self, batch: PolicySqlBatch) -> None:
-        """Stop adding SQL queries to a batch, because the batch is about to be executed."""
+        """Close a batch of SQL queries to further additions, before a thread executes it.
+
+        Its queries then no longer count as queued.
+        """
         with self._lock:
             self._queued_query_count -= len(batch)
             self._batches_accepting_jobs = {

@@ -162,7 +162,12 @@ class PostgresqlStatements:
     def _open_cursor(
         self, connection: Connection, statement: str
     ) -> Iterator[psycopg.RawCursor[Any]]:
-        """Open a driver cursor, and fire the SQLAlchemy events by which statements are counted."""
+        """Provide a raw psycopg cursor on which to run `statement` within a `with` block.
+
+        The cursor bypasses SQLAlchemy, so this method fires SQLAlchemy's execute events itself, to
+        keep the statement statistics complete. It also converts psycopg errors to SQLAlchemy's
+        `DBAPIError`.
+        """
         driver: Any = connection.connection.driver_connection
         with psycopg.RawCursor(driver) as cursor:
             arguments = (connection, cursor, statement.lstrip().upper(), (), None, False)

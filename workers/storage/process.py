@@ -86,13 +86,12 @@ _VIRTUAL_IP_POLL_INTERVAL_S: Final = 0.1
 
 
 class VirtualIpTakeoverWatcher:
-    """Watcher that rereads the databases' registrations when a virtual IP moves to this machine.
+    """Rereads the registrations from the databases when a virtual IP moves to this machine.
 
-    Two servers may share a database without having a cluster link. Each then learns the other's
-    registrations only from the database.
-
-    Those are normally loaded at startup. A server that takes over after a split brain lacks the
-    registrations that were made on the other server, because it has not restarted.
+    This is needed when two servers share a database but have no cluster link. Each server learns
+    the other's registrations only from the database, and normally reads it only at startup. After a
+    split brain, the server that gets the virtual IP has not restarted, so it would lack the
+    registrations made on the other server.
     """
 
     def __init__(self, process_context: ChildProcessContext, database_set: DatabaseSet) -> None:
@@ -354,9 +353,10 @@ class StorageProcess:
         return has_more or change_count == MAX_TABLE_CHANGES_PER_TICK
 
     def queue_table_changes_for_db(self, now: float) -> int:
-        """Read the new entries of the shared log of table changes and queue them for the databases.
+        """Queue the latest changes of the in-memory tables to be written to the databases.
 
-        Return the number of entries read.
+        The changes are read from a log in shared memory. If that log has overflowed, all records
+        are queued. Return the number of log entries read.
         """
         changes = self.table_change_reader.read_changes(
             MAX_TABLE_CHANGES_PER_TICK, int(now * 1_000)
@@ -433,9 +433,11 @@ class StorageProcess:
     def dispatch_queries(self, messages: list[bytes]) -> bool:
         """Decode the queries that other processes have sent and pass each to its handler.
 
-        Subscriber lookups are collected and served together. All other queries are handled in
-        order. Return True if `messages` is not empty and contains only SQL statements from the
-        policy.
+        Subscriber lookups are collected and served together at the end. All other queries are
+        handled in order.
+
+        Return True if all messages, and at least one, were SQL statements of the routing policy.
+        These are only passed on to a thread pool.
         """
         users: list[StorageQuery] = []
         policy_sql_count = 0
@@ -479,7 +481,8 @@ class StorageProcess:
     def _handle_ul_sync_command(self, query: StorageQuery) -> None:
         """Handle the `ul_sync` command: synchronize the registrations with the `location` table.
 
-        Rows written by other servers are loaded, and rows that are missing are written.
+        Rows written by other servers are loaded into memory. Contacts that are only in memory are
+        written to the table.
         """
         self.database_set.resync_table(LOCATION_TABLE_ID)
         self._handle_ul_flush_command(query)

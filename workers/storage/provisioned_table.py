@@ -59,8 +59,9 @@ class ScannedRowRange(NamedTuple):
 
 
 class TableScanResult(NamedTuple):
-    """The result of scanning a provisioned table: the records that may have changed since the
-    previous scan.
+    """The records that may have changed since the previous scan of a replicated database table.
+
+    A record is one provisioned item, such as a user or a gateway, and may consist of several rows.
     """
 
     record_ids: set[int]

@@ -1,8 +1,8 @@
-"""Replicates provisioned rows between the databases of cluster nodes.
+"""Replicates provisioned data, such as users and gateways, between the cluster nodes' databases.
 
-A thread scans for local changes and exchanges messages with its peers through the clusterer. The
-storage process's main loop forwards these messages and reloads whatever depends on the changed
-rows.
+A thread scans the local database for changes and exchanges messages with the other nodes. The
+storage process's main loop passes these messages to and from the process that holds the cluster
+links (the clusterer). It also reloads whatever depends on the changed rows.
 """
 
 from __future__ import annotations
@@ -94,11 +94,10 @@ class ProvisioningReplicator:
         signal_eventfd(self._wake_fd)
 
     def process_sync_thread_output(self) -> None:
-        """Handle, in the main loop, the messages for peers and the row changes that the replication
-        thread has queued.
+        """Process what the replication thread has queued for the storage process's main loop.
 
-        Messages for peers are passed to the clusterer, and changed rows cause the caches that
-        depend on them to be refreshed.
+        Messages for other nodes are passed to the process that holds the cluster links. For rows
+        that have changed, the caches that depend on them are refreshed.
         """
         while not self._thread_output_queue.empty():
             output = self._thread_output_queue.get()
@@ -188,7 +187,10 @@ class ProvisioningSyncThread:
                 self._pause(_RETRY_DELAY_AFTER_ERROR_S)
 
     def _replication_failure_reason(self) -> str:
-        """Return why this node may lack rows that its peers have, or "" if there is no reason."""
+        """Return why the replication of provisioned rows from other nodes is failing or incomplete.
+
+        Return "" if this node is not known to lack any rows.
+        """
         for reason in self._row_replication_state.replication_errors.values():
             return reason
         for node in self._peers_with_different_table_list:

@@ -1,4 +1,8 @@
-"""The replication state of the provisioned rows in one database: versions, scans and merges."""
+"""Replicates provisioned data, such as users and gateways, to and from one local database.
+
+It keeps a version for each record, scans the tables for local changes, and merges the newer records
+of other cluster nodes.
+"""
 
 from __future__ import annotations
 
@@ -181,7 +185,10 @@ class ProvisioningSyncState:
         return changes
 
     def _tables_may_have_changed(self, connection: Connection) -> bool:
-        """Return True if any table may have changed. This runs every second and must be cheap."""
+        """Return True if any replicated database table may have changed since the previous call.
+
+        This runs every second and must be cheap.
+        """
         marker = _read_database_change_token(
             connection, list(self.record_index.record_states_by_table)
         )
@@ -227,10 +234,12 @@ class ProvisioningSyncState:
     def _is_deletion_deferred(
         self, name: str, deleted_count: int, remaining_count: int, now_ms: int
     ) -> bool:
-        """Return True if the deletion of many rows from a table must not be replicated yet.
+        """Return True if the deletion of many records from the table `name` must not be replicated
+        yet.
 
-        Such a deletion is held back for a while because a re-import may follow. `deleted_count` is
-        the number of deleted records and `remaining_count` is the number that remain.
+        Such a deletion is held back for a while, because the operator may have emptied the table
+        only to import it again. `deleted_count` is the number of deleted records and
+        `remaining_count` is the number that remain.
         """
         if not is_mass_deletion(deleted_count, remaining_count):
             self._mass_delete_time_by_table.pop(name, None)
@@ -249,14 +258,15 @@ class ProvisioningSyncState:
     def _update_record_replication_states(
         self, table: str, record_ids: Sequence[int], scan_result: TableScanResult, now_ms: int
     ) -> KeyColumnValuesPerRecord:
-        """Store the version and checksums of provisioned records whose rows have changed in the
-        local database. Return the values of each record's key columns.
+        """Update the replication versions of records that a scan found changed in the local
+        database.
 
-        A record whose key is unknown has the key [] in the result.
+        A record normally gets a new version. The exception is a record whose rows match the
+        checksum in the database's replication state table. Both were then restored from the same
+        backup, so the stored version is kept.
 
-        A record normally counts as a local change and gets a new version. The exception is a record
-        whose rows match the checksum in the database's replication state table. Its rows and its
-        state were restored together from a backup, so the stored state is adopted.
+        Return the values of the key columns for each of `record_ids`, or [] where the key is
+        unknown.
         """
         query = select(
             _replication_state_columns.id,
@@ -292,7 +302,11 @@ class ProvisioningSyncState:
     def _record_local_changes(
         self, table: str, changed_records: Sequence[tuple[list[str], int, int]], now_ms: int
     ) -> None:
-        """Assign new versions to records that were changed locally, and store them."""
+        """Give new replication versions to provisioned records that changed in the local database.
+
+        The versions are stored in the replication state table and in memory. `changed_records`
+        holds the key, ID and new checksum of each record.
+        """
         states = self.record_index.record_states_by_table[table]
         new_states = []
         for key, record_id, checksum in changed_records:
@@ -364,10 +378,11 @@ class ProvisioningSyncState:
     def _read_records_in_hash_buckets(
         self, connection: Connection, buckets: Sequence[int]
     ) -> dict[int, list[ProvisionedRecord]]:
-        """Read the provisioned records in the given buckets (ranges of record ids that nodes
-        compare by checksum), to send them to a peer.
+        """Read provisioned records, such as users or gateways, to send them to a peer node.
 
-        Records that have changed since the last scan are skipped.
+        `buckets` selects the records, and the result is keyed by bucket. A bucket is a range of
+        record IDs that nodes compare by one checksum. Records that have changed since the last scan
+        of the tables are skipped.
         """
         in_buckets = or_(
             *(_replication_state_columns.id.between(*bucket_id_range(bucket)) for bucket in buckets)
@@ -398,9 +413,10 @@ class ProvisioningSyncState:
         return records_by_bucket
 
     def apply_sync_response(self, response: RowSyncResponse) -> dict[str, KeyColumnValuesPerRecord]:
-        """Write the provisioned records from a peer to the local database if they are newer.
+        """Write the records that another node has sent, such as users, to the local database.
 
-        Return the keys of the changed records by table.
+        Only records that are newer than the local ones are written. Return the keys of the changed
+        records by table.
         """
         records_by_table: dict[str, list[ProvisionedRecord]] = defaultdict(list)
         for record in response.records:
@@ -419,7 +435,11 @@ class ProvisioningSyncState:
     def _apply_records(
         self, table: ProvisionedTable, columns: list[str], records: Sequence[ProvisionedRecord]
     ) -> None:
-        """Write a peer's records in one transaction, or one by one if that is rejected."""
+        """Write provisioned records from another node to a local table, in one transaction.
+
+        If the database rejects the transaction, each record is tried separately, and those that
+        still fail are logged. `columns` names the columns of the received rows.
+        """
         try:
             states = self.writable_database.run_in_transaction(
                 lambda connection: self._write_records(connection, table, columns, records)
@@ -538,7 +558,10 @@ def _read_database_change_token(connection: Connection, tables: list[str]) -> An
 
 
 def _prepare_replication_state_table(connection: Connection, now_ms: int) -> None:
-    """Create the replication state table if it is missing, and purge old deletions."""
+    """Create the table that stores the replication version of each record, if it is missing.
+
+    Also remove its entries for records that were deleted long ago.
+    """
     if not inspect(connection).has_table(_replication_state_table.name):
         _replication_state_table.create(connection)
     purge_version = max(now_ms - _TOMBSTONE_LIFETIME_MS, 0) << NODE_ID_BITS_IN_VERSION

@@ -47,7 +47,11 @@ _subscriber_table_columns, _uri_table_columns, _alias_table_columns = (
 
 
 def _user_conditions(username: Any, domain: Any, fields: FieldValues) -> list[Any]:
-    """Return SQL conditions that match a user. A NULL domain matches any domain."""
+    """Return SQL conditions that select the rows of one user.
+
+    `username` and `domain` are the table's columns, and `fields` holds the two values to match. If
+    the domain value is None, any domain matches.
+    """
     conditions = [username == _decode_field(fields[0])]
     if fields[1] is not None:
         conditions.append(domain_sql_condition(domain, _decode_field(fields[1])))
@@ -111,7 +115,10 @@ def _select_subscriber(fields: FieldValues) -> Executable:
 
 
 def _select_subscribers_by_name(names: Sequence[str], domain: bytes | None) -> Executable:
-    """Build a query for several subscribers of one domain. None matches any domain."""
+    """Build a query for the subscribers with these usernames in `domain`.
+
+    If `domain` is None, any domain matches.
+    """
     query = ALL_SUBSCRIBERS_QUERY.where(_subscriber_table_columns.username.in_(names))
     return (
         query
@@ -159,9 +166,9 @@ _SELECT_KAMAILIO_DIGEST_HASH_TYPES: Final[Executable] = select(
 
 
 def build_domains_query(_fields: FieldValues) -> Executable:
-    """Build a query for all columns of the `domain` table.
+    """Build a query that reads the whole `domain` table.
 
-    The columns are not named, because the table has fewer of them in OpenSIPS 3.5.
+    It uses `SELECT *` instead of column names, because the table has fewer columns in OpenSIPS 3.5.
     """
     return select(literal_column("*")).select_from(schema.domain_table)
 
@@ -281,7 +288,12 @@ class StorageQueryHandler:
     def _look_up_subscribers_of_domain(
         self, domain: bytes | None, queries: list[StorageQuery]
     ) -> bool:
-        """Serve one domain's subscriber lookups together. Return False if that query fails."""
+        """Look up several subscribers of one domain with one SQL query, and send each worker its
+        result.
+
+        A `domain` of None matches any domain. Return False, without sending any result, if the SQL
+        query fails.
+        """
         names = sorted({_decode_field(query.fields[0]) for query in queries})
         try:
             rows = self.database_set.fetch_rows(_select_subscribers_by_name(names, domain))

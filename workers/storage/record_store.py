@@ -31,10 +31,11 @@ ResultT = TypeVar("ResultT")
 
 
 class ConditionalDocumentWrite(NamedTuple):
-    """A compare-and-set write of one AoR's document to the key-value store.
+    """A compare-and-set write of one AoR's registrations to the key-value store.
 
-    The write succeeds only if the stored document has the version `expected_version`. If
-    `expected_version` is b"", it succeeds only if the AoR has no document yet.
+    The registrations are stored as one JSON document. The write succeeds only if the stored
+    document has the version `expected_version`. If `expected_version` is b"", it succeeds only if
+    the AoR has no document yet.
     """
 
     aor: bytes
@@ -86,14 +87,16 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
     @abstractmethod
     def compare_and_set(self, changes: Sequence[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
-        """Write each document if the stored version is the expected one (compare-and-set).
+        """Write the registrations of several AoRs, unless another node has changed them meanwhile.
 
-        Return the stored documents of the AoRs that conflicted, with b"" for a missing one.
+        Each AoR is one JSON document, which is written only if the stored version is the expected
+        one. Return the stored document of each AoR that was not written, with b"" for a missing
+        one.
         """
 
     @abstractmethod
     def read_location_documents(self, aors: Sequence[bytes]) -> list[bytes]:
-        """Return the document of each AoR, or b"" if it has none."""
+        """Return the stored registrations of each AoR as a JSON document, or b"" if it has none."""
 
     @abstractmethod
     def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:

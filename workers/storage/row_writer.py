@@ -62,7 +62,10 @@ class BulkContactRefresher:
 def split_into_write_chunks(
     rows: Sequence[RowT], count: int = WRITE_CHUNK_ROWS
 ) -> Iterator[Sequence[RowT]]:
-    """Split rows into chunks that even a slow database handles within seconds."""
+    """Split rows into chunks of at most `count` rows.
+
+    The default is small enough that even a slow database writes a chunk within seconds.
+    """
     for start in range(0, len(rows), count):
         yield rows[start : start + count]
 

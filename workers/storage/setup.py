@@ -143,10 +143,10 @@ def upgrade_tables(url: str) -> list[str]:
 
 
 def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[str]:
-    """Run the given schema migration steps on a database in one transaction, and return their
-    messages for the operator.
+    """Run schema migration steps on a database in one transaction; return their messages.
 
-    A read-only standby is skipped, because it gets the changes from its primary.
+    Each of `steps` is a function that takes the connection and returns messages for the operator. A
+    read-only standby is skipped, because it gets the changes from its primary.
     """
 
     def operation(connection: Connection) -> list[str]:
@@ -158,7 +158,10 @@ def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[
 
 
 def writable_urls(urls: Sequence[str]) -> Iterator[str]:
-    """Yield the SQL URLs whose server accepts writes. Raise SipherdError if none does."""
+    """Yield those database URLs whose SQL server accepts writes.
+
+    Raise SipherdError if all of the servers are read-only.
+    """
     skipped_count = 0
     for url in urls:
         if run_in_db_transaction(
@@ -278,8 +281,10 @@ def _upgrade_schema(connection: Connection) -> list[str]:
 
 
 def _update_table_schema_versions(connection: Connection) -> list[str]:
-    """Write the current schema version to the `version` table for each table whose columns have
-    compatible types.
+    """Update outdated schema versions in the `version` table, and return a message for each.
+
+    A table keeps its old version if one of its columns has the wrong type or is too narrow. Nothing
+    is changed in a Kamailio database.
     """
     if KamailioSchemaDetector(connection).is_kamailio_database:
         return []
@@ -461,7 +466,11 @@ def parse_record_listing(lines: Iterable[str]) -> RecordChecksums:
 def diff_record_listings(
     local_listing: RecordChecksums, remote_listing: RecordChecksums
 ) -> list[str]:
-    """Compare two nodes' `sipherd db rows` output and return a message per difference."""
+    """Compare the provisioned data of two nodes, and return a message for each record that differs.
+
+    Each listing is the parsed output of `sipherd db rows`: a checksum per user, gateway or other
+    record.
+    """
     differences = []
     for record in sorted(local_listing.keys() | remote_listing.keys()):
         table, key = record

@@ -60,12 +60,13 @@ def write_shutdown_marker(
 
 
 def consume_shutdown_marker(database: Database, node: int, table: SharedHashTable) -> int:
-    """Check the marker of the last clean shutdown against a database, and clear the marker.
+    """Find out whether a database still has everything that this node wrote before it shut down.
 
-    Return a record version: at shutdown, the database had every change to `table` with a lower
-    version. Return 0 if the marker is missing or does not match.
+    A clean shutdown stores the same random number (the marker) in the database and in the in-memory
+    `table`. If the two match, return the shutdown time as a record version: the database has every
+    change with a lower version. Return 0 if the marker is missing or does not match.
 
-    The marker is cleared in `table`, so it is valid for one start only.
+    The marker is then cleared in `table`, so it is valid for one start only.
     """
     marker, shutdown_at = last_shutdown_token_and_time(table)
     record_clean_shutdown(table, 0, 0)

@@ -1,8 +1,9 @@
-"""The sql-only storage mode, which keeps no registrations in memory: each REGISTER is one SQL
-transaction and each location lookup is one query.
+"""The sql-only storage mode, which keeps no registrations in memory.
 
-The AoR's rows are loaded into a private table, the normal registrar processes the request, and the
-difference is written back. The rows stay locked from the first read until the commit.
+Each REGISTER is one SQL transaction, and each location lookup is one query. For a REGISTER, the
+AoR's rows are loaded into a scratch location table in this process's memory. The normal registrar
+processes the request on that table, and the changes are written back to the database. The rows stay
+locked from the first read until the commit.
 """
 
 from __future__ import annotations
@@ -96,7 +97,11 @@ class SqlOnlyRegistrar:
         self.domains_generation = 0  # generation of the `domain` list in use
 
     def handle_register(self, query: StorageQuery) -> None:
-        """Process a REGISTER in one transaction and send the result to the worker."""
+        """Process a REGISTER in one SQL transaction, and send the worker the SIP response to use.
+
+        `query` is the worker's message, which holds the REGISTER, its source address and its
+        listener.
+        """
         datagram, source, listener = (field or b"" for field in query.fields)
         self._refresh_domains()
         try:
@@ -139,7 +144,10 @@ class SqlOnlyRegistrar:
     def _save_with_ascii_fallback(
         self, message: Message, aor: bytes, source: bytes, listener: bytes
     ) -> RegisterResult:
-        """Save a registration, retrying in ASCII if the database rejects it."""
+        """Process a REGISTER in one SQL transaction and return the registrar's result.
+
+        If the database rejects the rows, they are written again with non-ASCII characters escaped.
+        """
         save = partial(self._save, message=message, aor=aor, source=source, listener=listener)
         try:
             return self.database_set.run_in_transaction(save)

@@ -38,8 +38,9 @@ class MirroredDatabase:
 
     @property
     def is_unusable(self) -> bool:
-        """True if the database is down, or if it is read-only although in-memory tables must be
-        written to it.
+        """True if this database is down, or is read-only when it needs to be written to.
+
+        A read-only database is usable only if no in-memory table is mirrored to it.
         """
         database = self.database
         return bool(
@@ -47,10 +48,11 @@ class MirroredDatabase:
         )
 
     def is_write_failure_fatal(self, mirror: MirroredTable[Any]) -> bool:
-        """Return True if a failed write of `mirror`'s table must take this database out of use.
+        """Return True if a failure to write the table of `mirror` must take this database out of
+        use.
 
-        That is the case if the mirror sets `is_required_for_database_health`, which the dialog
-        mirror does not. It is also the case if the database itself is down or read-only.
+        A failed write of dialogs does so only if the whole database is down or read-only. A failed
+        write of any table whose mirror sets `is_required_for_database_health` always does.
         """
         return mirror.is_required_for_database_health or self.is_unusable
 

@@ -128,7 +128,9 @@ def add_user(
 
 
 def remove_user(url: str, name: str, domain: str) -> bool:
-    """Delete a user with its `dbaliases` and `uri` rows. Return False if there is none."""
+    """Delete a user with its `dbaliases` and `uri` rows. Return False if the user does not
+    exist.
+    """
 
     def operation(connection: Connection) -> list[str]:
         return [] if delete_user(connection, name, domain) is None else [name]
@@ -294,7 +296,10 @@ class _SubscriberBatchWriter:
         self.rows_to_insert, self.rows_to_update = [], []
 
     def _build_write_statements(self) -> list[tuple[Executable, list[dict[str, Any]]]]:
-        """Return (SQL statement, rows) pairs that write the collected `subscriber` rows."""
+        """Return the SQL statements for the pending updates and inserts of `subscriber` rows.
+
+        Each statement is paired with the list of rows for which it must be executed.
+        """
         inserts = insert(schema.subscriber_table), self.rows_to_insert
         if len(self.rows_to_update) > 1 and dialect_family(self._connection.dialect) == "mysql":
             # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
@@ -327,9 +332,11 @@ class _SubscriberBatchWriter:
     def _reject_conflicting_username(self, index: int, user: UserWrite) -> None:
         """Raise UserRejected if the database treats a new username as equal to an existing name.
 
-        This happens with case-insensitive columns, for example. In a bulk write, the database is
-        asked only if the name differs from a known name just in letter case. The unique index
-        catches other conflicts. `index` is the user's position in the list being written.
+        This happens with case-insensitive columns, for example. `index` is the user's position in
+        the list being written, and is reported in the exception.
+
+        When several users are written, the check is made only for names that match a stored name if
+        case is ignored. The table's unique index catches the other conflicts.
         """
         name, domain = user.name, user.domain
         if (

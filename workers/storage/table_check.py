@@ -37,11 +37,14 @@ class RequiredSqlTableChecker:
         self.missing_tables: list[str] = []
 
     def tick(self, now: float, failed_queries: set[int]) -> bool:
-        """Check the required database tables if a check is due. Return True if the list of missing
-        tables has changed.
+        """Check that the database tables which this node needs can be read, if a check is due.
 
-        `failed_queries` holds the kinds of query that have hit a missing table. A kind is removed
-        from it once its table can be read.
+        Return True if the list of missing tables has changed.
+
+        Args:
+            failed_queries: The `QueryKind` values of the queries that have failed because of a
+                missing table. Optional tables are checked only if such a query needs them. A value
+                is removed from this set once its table can be read.
         """
         failed = {
             kind: _OPTIONAL_TABLE_BY_QUERY_KIND[kind]

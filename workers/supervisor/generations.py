@@ -252,7 +252,12 @@ class WorkerGenerations:
         incoming.deadline = self._os_interface.now() + _WORKER_HANDOVER_TIMEOUT_S
 
     def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
-        """Finish the hand-over: the new workers read the sockets and the old ones drain."""
+        """Finish replacing the workers: the new ones read the sockets, and the old ones finish
+        their calls.
+
+        `command` is sent to the new workers. It is `SERVE`, or `REJECT_NEW_REQUESTS` if the server
+        is shutting down.
+        """
         old, new = self.serving_generation, self.starting_generation
         assert new is not None
         self._supervisor_resources.bind_sockets(len(new.slots))
@@ -384,7 +389,11 @@ class WorkerGenerations:
     # -- shutdown ----------------------------------------------------------------------------------
 
     def reject_new_requests(self, now: float) -> None:
-        """Begin shutdown: make all workers reject new requests."""
+        """Begin the server's shutdown by making all workers reject new SIP requests.
+
+        If new workers are already taking over from old ones, that hand-over is completed first. New
+        workers that are still starting are abandoned.
+        """
         if (
             self.starting_generation is not None
             and self.starting_generation.state is WorkerGenerationState.REPLACING_OLD_WORKERS
@@ -452,7 +461,9 @@ def create_worker_slot(
 
 
 def wake_child(slot: ChildSlot) -> None:
-    """Wake a child process so that it reads its commands."""
+    """Wake a child process through its eventfd, so that it checks for commands from the
+    supervisor.
+    """
     if slot.stop_fd >= 0:
         signal_eventfd(slot.stop_fd)
 

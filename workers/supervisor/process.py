@@ -590,7 +590,11 @@ class Supervisor:
             self._dump_stack_if_slow(slot, now - slot.heartbeat_at)
 
     def _dump_stack_if_slow(self, slot: ChildSlot, heartbeat_age_s: float) -> None:
-        """Make a slow worker log its stack trace; the cause is usually the policy."""
+        """Make a worker log its stack trace if its last heartbeat is older than `[workers]
+        slow_seconds`.
+
+        The trace shows where the worker is stuck, which is usually in the routing policy.
+        """
         if heartbeat_age_s > self.resources.config.workers.slow_seconds:
             slot.is_slow_heartbeat_logged = True
             self.log.warning("process is slow", what=slot.process_title, silent_s=heartbeat_age_s)

@@ -159,11 +159,12 @@ class ReloadProcedure:
         )
 
     def _process_names_with_prepare_result(self, vote: bool | None) -> str:
-        """Return the comma-separated names of the processes whose vote on the reload is `vote`.
+        """Return the comma-separated names of the processes that gave a certain response to a
+        reload.
 
-        A process votes True if it can apply the new configuration, and False if it cannot. None
-        selects the processes that have not voted yet. Processes that still run an older program
-        version do not vote and are left out.
+        `vote` selects the response: True for processes that can apply the new configuration, False
+        for those that cannot, and None for those that have not responded yet. Processes that still
+        run an older program version take no part in the reload and are left out.
         """
         resources = self.supervisor_resources
         return ", ".join(
@@ -290,10 +291,14 @@ def validate_config_files(
     nice_value: int,
     report_fd: int,
 ) -> int:
-    """Validate the configuration and the policy; this is the body of the validation process.
+    """Validate the configuration and the policy for a reload, and return an exit status.
 
-    A valid configuration revision is stored in shared memory for the other processes. Otherwise
-    each error is written to `report_fd`.
+    This runs in a separate process at idle priority. If the files are valid, the result is stored
+    in the shared memory `config_reload_state` for the other processes. Otherwise the errors are
+    written to `report_fd`.
+
+    `running_config` and `running_bytecode` are the settings and the compiled policy that are
+    currently in effect.
     """
     try:
         priority.use_idle_scheduling(nice_value)

@@ -351,18 +351,24 @@ class SupervisorResources:
             self.systemd_notifier.store_fds(name, group.fds)
 
     def _report_child_ready(self) -> None:
-        """Restore normal priority and report readiness to the supervisor; called once per child."""
+        """Tell the supervisor that this child process has finished starting.
+
+        The child calls this once. It also restores the normal CPU priority, which is lowered during
+        startup.
+        """
         priority.restore_priority(self.child_nice_value)
         os.write(self.readiness_pipe[1], _PID_STRUCT.pack(os.getpid()))
 
     def _worker_socket_fds(
         self, slot: ChildSlot, generation: WorkerGeneration, positions_after_slot: int
     ) -> list[list[int]]:
-        """Return the UDP socket descriptors of a worker, as one list per listener.
+        """Return the UDP socket descriptors of a worker, as one list per listening address.
 
-        With `positions_after_slot` 0, return the sockets of the worker in `slot`. With 1, return
-        the sockets of the next worker in `generation`, which the worker in `slot` also reads when
-        that next worker falls behind.
+        Args:
+            slot: The supervisor's record of a worker.
+            generation: The set of workers that it belongs to.
+            positions_after_slot: 0 selects the worker's own sockets. 1 selects those of the next
+                worker in `generation`, which this worker helps to read when that one falls behind.
         """
         if not slot.generation or positions_after_slot >= len(generation.slots):
             return []
@@ -381,12 +387,14 @@ class SupervisorResources:
 def _listener_numbers_by_old_worker(
     generation: WorkerGeneration, generations: list[WorkerGeneration]
 ) -> dict[int, tuple[int, ...]]:
-    """Map the listener numbers of `generation` to the numbers that each older worker uses.
+    """Return the tables that translate listener numbers for messages passed to older workers.
 
-    The same listening address can have a different number in each generation of workers.
+    A listener number is the position of a listening address in a generation's list. The same
+    address can therefore have a different number in each generation of workers.
 
-    The result maps each older worker's index to a tuple. Item N of the tuple is that worker's
-    number for listener N of `generation`, or -1 if that worker does not listen on the address.
+    The result has one tuple per worker that is older than `generation`, keyed by worker index. Item
+    N is that worker's number for listener N of `generation`, or -1 if the worker does not listen on
+    that address.
     """
     listener_maps: dict[int, tuple[int, ...]] = {}
     for older in generations:

@@ -92,8 +92,9 @@ def _was_killed_externally(exit: ProcessExit, slot: ChildSlot) -> bool:
 def _max_restarts_before_backoff(exit: ProcessExit, slot: ChildSlot) -> int:
     """Return how often a child may fail in quick succession before its restarts are delayed.
 
-    A child that was killed from outside has a limit of its own. Any other child is allowed only one
-    failure if it had not finished starting.
+    The limit depends on how the child ended. One limit applies if it was killed from outside, for
+    example by the OOM killer, and another if it crashed after startup. If it crashed during
+    startup, the limit is 1.
     """
     if _was_killed_externally(exit, slot):
         return _MAX_STARTUP_KILLS_BEFORE_BACKOFF  # limited, because it may be the OOM killer
@@ -101,17 +102,20 @@ def _max_restarts_before_backoff(exit: ProcessExit, slot: ChildSlot) -> int:
 
 
 def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
-    """Record a child process's unexpected exit in its failure history, for later restart
-    decisions.
+    """Record the time of a child process's unexpected exit, for later restart decisions.
+
+    The time is added to `slot`, the supervisor's record of the child. It is not recorded if the
+    child was killed from outside after it had finished starting.
     """
     if slot.ready_at is None or not _was_killed_externally(exit, slot):
         slot.failures.append(now)
 
 
 def _consecutive_failure_count(slot: ChildSlot, now: float) -> int:
-    """Return how many times in a row a child process has failed, including this failure.
+    """Return how many times in a row a child process has failed, including the failure at `now`.
 
-    A long enough period without a failure resets the count.
+    `slot` is the supervisor's record of the child. A long enough period without a failure resets
+    the count.
     """
     streak, next_failure_at = 1, now
     for failed_at in reversed(slot.failures):

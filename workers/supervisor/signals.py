@@ -55,7 +55,11 @@ def block_signals() -> None:
 
 
 def init_child_signals() -> None:
-    """Set a child's signal dispositions, then unblock the signals."""
+    """Set up signal handling in a newly forked child process.
+
+    The child ignores the signals that are meant for the supervisor and restores the default for
+    SIGCHLD. Only then does it unblock the signals that the supervisor had blocked.
+    """
     for number in _SIGNALS_IGNORED_BY_CHILDREN:
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -118,7 +118,8 @@ class WorkerGeneration:
 class ChildProcesses:
     """The supervisor's records of all child processes and of the generations of workers.
 
-    The generation that is currently serving is the last in its list.
+    A generation is a set of workers that were started together. The last item of `generations` is
+    the one that currently handles new calls.
     """
 
     slots: list[ChildSlot]

@@ -102,10 +102,11 @@ def build_steering_program(
 
 
 def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[_InstructionOrLabel]:
-    """Return BPF instructions that search a datagram for a four-byte fragment of the header name
-    "Call-ID".
+    """Return BPF instructions that search a datagram for a four-byte fragment of "Call-ID".
 
-    They leave the position of the match in the BPF index register.
+    They search `search_bytes` bytes from the position in the BPF index register. On a match, they
+    leave its position in that register and continue at `label`, which is placed at their end.
+    Without a match, the program ends and lets the kernel choose the socket.
     """
     code: list[_InstructionOrLabel] = []
     for block in range(search_bytes // _BYTES_SEARCHED_PER_LENGTH_CHECK):
@@ -144,10 +145,11 @@ def _bpf_advance_offset(byte_count: int) -> list[_InstructionOrLabel]:
 
 
 def _bpf_check_call_id_header_name() -> list[_InstructionOrLabel]:
-    """Return BPF instructions that check whether a partial match is really the Call-ID header.
+    """Return BPF instructions that check whether the search has really found the Call-ID header.
 
-    They move back to the start of the header name and, if the whole name matches, jump to the label
-    "hash".
+    The search matches only four bytes of the header name. These instructions move back to where the
+    name would start and compare all of it. If it matches, they jump to the label "hash", where the
+    header's value is hashed.
     """
     code: list[_InstructionOrLabel] = []
     for offset, word in enumerate(_CALL_ID_HEADER_AS_32_BIT_WORDS):
@@ -236,10 +238,10 @@ def attach_call_id_steering(
 
 
 def _attach_steering_program(fd: int, worker_count: int) -> None:
-    """Attach the BPF program that steers datagrams to workers by Call-ID to a socket group.
+    """Make the kernel distribute the datagrams of a socket group among the workers by Call-ID.
 
-    If the kernel rejects the program as too large, a version that searches fewer bytes of each
-    datagram is tried.
+    A BPF program is attached to `fd`, one socket of the SO_REUSEPORT group. If the kernel rejects
+    the program as too large, a version that searches fewer bytes of each datagram is tried.
     """
     for limits in CALL_ID_SEARCH_LIMITS_TO_TRY:
         try:

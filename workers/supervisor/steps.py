@@ -1,5 +1,7 @@
-"""Support for writing reloads and upgrades as generators, which yield each condition that they wait
-for.
+"""Lets a reload or an upgrade wait without blocking the supervisor's main loop.
+
+Each procedure is a generator. It yields a `WaitCondition`, and the main loop resumes it when the
+condition holds or times out.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """systemd integration: sd_notify messages and the file descriptor store.
 
-The supervisor reports ready, reloading, stopping and watchdog pings. After it was killed, systemd
-passes the stored sockets to its successor, with the datagrams that have arrived since.
+The supervisor tells systemd when it is ready, reloading or stopping, and sends watchdog pings. It
+also stores its UDP sockets in systemd. If the supervisor is killed, the next one gets these sockets
+back, with the datagrams that have arrived meanwhile.
 """
 
 from __future__ import annotations

@@ -172,11 +172,11 @@ class LiveUpgradeProcedure:
         )
 
     def _is_child_upgrade_done(self, slot: ChildSlot) -> bool:
-        """Return True if a live upgrade does not need to replace this child process, or has already
-        done so.
+        """Return True if a live upgrade has nothing left to do for this child process.
 
-        That is the case if it already runs the new version, is exiting, or is a streams process.
-        Streams processes are not replaced, because all phones would have to reconnect.
+        That is the case if the child is ready and runs the new version, or if it is exiting. It is
+        also the case for a process that holds TCP, TLS and WebSocket connections (a streams
+        process). Those are not replaced, because all phones would have to reconnect.
         """
         is_done = (
             slot.ready_at is not None
@@ -257,8 +257,9 @@ class LiveUpgradeProcedure:
 
 
 def _exec_dry_run(program: ProgramCommand, state: UpgradeState, report_fd: int) -> NoReturn:
-    """Exec another program version to test whether it could take over, with its output redirected
-    to `report_fd`.
+    """Exec another program version in dry-run mode, to test whether it could take over the server.
+
+    Its stdout and stderr are redirected to `report_fd`.
     """
     os.dup2(report_fd, 1)
     os.dup2(report_fd, 2)

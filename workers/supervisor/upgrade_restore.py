@@ -160,11 +160,14 @@ def adopt_inherited_resources(
 def _adopt_config_revision(
     config: Config, upgrade_state: UpgradeState
 ) -> tuple[SharedConfigReloadState, bytes]:
-    """Return the reload state and the policy's bytecode to use after an upgrade or rollback. The
-    reload state is shared memory that records which configuration revision each child runs.
+    """Set up configuration reloads in the program that has taken over in an upgrade or rollback.
 
-    Each program version has its own `SharedConfigReloadState`, so a reload does not affect the
-    children that still run the other version.
+    Return the shared memory that records which configuration revision each child runs, and the
+    policy's bytecode. An upgrade creates both anew, and a rollback reuses those that this version
+    saved.
+
+    Each program version has its own shared memory, so that a reload does not affect the children
+    that still run the other version.
     """
     if upgrade_state.restored_program is not None:
         return SharedConfigReloadState(

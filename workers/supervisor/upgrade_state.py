@@ -194,7 +194,12 @@ class UpgradeState(UpgradeStateModel):
         }
 
     def check_compatibility(self) -> None:
-        """Raise `SipherdError` if the state is incompatible or a descriptor has the wrong type."""
+        """Check that this program version can take over from the one that wrote this upgrade state.
+
+        Raise `SipherdError` if the state format, the inter-process protocol or the counters are
+        incompatible. Also raise it if an inherited file descriptor is listed twice or has the wrong
+        type.
+        """
         if (self.format_version, self.ipc_version) != (UPGRADE_STATE_FORMAT_VERSION, IPC_VERSION):
             raise SipherdError(
                 "the running version uses a different inter-process protocol: restart the server "
@@ -260,7 +265,11 @@ def exec_with_state(
 
 
 def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
-    """Read the upgrade state passed to this process, checking only its format and PID."""
+    """Read the state that the previous program version passed to this one in a live upgrade.
+
+    `environment` names the file descriptor to read. Raise SipherdError if the state is malformed or
+    meant for another PID. Compatibility is not checked here.
+    """
     try:
         fd = int(environment[UPGRADE_STATE_FD_ENV_VAR])
         data = os.pread(fd, _MAX_STATE_BYTES, 0)
@@ -336,7 +345,11 @@ class LiveUpgradeHistory:
 
     @property
     def rollback_target(self) -> PreviousServerVersion | None:
-        """The program version to return to if the upgrade fails, or None if there is none."""
+        """The previous program version, to which a failed live upgrade is rolled back.
+
+        None if there is no such version, for example because this program was not started by an
+        upgrade.
+        """
         return (
             None
             if self.inherited_upgrade_state is None
