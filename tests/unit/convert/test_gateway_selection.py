@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from proxy.features.gateways.gateway_sets import Gateways
+from proxy.gateways.gateway import Gateway
 from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import GATEWAY, call, converted_kit
 
@@ -188,3 +190,56 @@ def test_is_from_gw_tests_the_type(tmp_path, arguments, accepted):
     assert accepted == {
         each for each in sources if "486" in call(kit, "sip:1@127.0.0.1", source=f"192.0.2.{each}")
     }
+
+
+# -- load_balancer and drouting -------------------------------------------------------------------
+
+
+def load_balancing_kit(directory, statements):
+    """Return a kit with a carrier and two backends, of which only the second offers fax."""
+    backends = {"a": {"uri": "sip:192.0.2.7"}, "b": {"uri": "sip:192.0.2.8"}}
+    gateways = {
+        "load_balancer:1": {"members": backends, "keep_uri": True},
+        "carriers": {"members": {"c": {"uri": "sip:192.0.2.9"}}, "keep_uri": True},
+    }
+    kit = converted_kit(
+        directory, ROUTE.format(statements), gateways=gateways, routes={"49": ["c"]}
+    )
+    members = kit.world.worker.features[Gateways].sets["load_balancer:1"].members
+    members[:] = [  # otherwise only a database table gives resources
+        Gateway(member.definition._replace(resource=text), member.state_table_row, True)
+        for member, text in zip(members, ("pstn=9", "pstn=5;fax=5"), strict=True)
+    ]
+    return kit
+
+
+@pytest.mark.parametrize(
+    ("resources", "sent"),
+    [("", "503"), ("fax", "192.0.2.8"), ("pstn; fax", "192.0.2.8"), ("pstn;video", "503")],
+)
+def test_load_balance_needs_all_computed_resources(tmp_path, resources, sent):
+    text = 'if (load_balance(1, "$hdr(X-Needs)")) t_relay(); else send_reply(503);'
+    kit = load_balancing_kit(tmp_path, text)
+    headers = {"X-Needs": resources} if resources else {}
+    assert sent in call(kit, "sip:1@127.0.0.1", headers=headers)
+
+
+@pytest.mark.parametrize(
+    ("then", "sent"),
+    [
+        ("do_routing(0);", "192.0.2.8:5060 INVITE sip:49@192.0.2.9"),
+        ("do_routing(0); $du = NULL;", "192.0.2.9:5060 INVITE sip:49@192.0.2.9"),
+        ("$avp(group) = NULL; do_routing($avp(group));", "192.0.2.8:5060 INVITE sip:49@127.0.0.1"),
+        ("do_routing($hdr(X-Group));", "192.0.2.8:5060 INVITE sip:49@127.0.0.1"),
+    ],
+)
+def test_do_routing_keeps_the_next_hop_of_load_balance(tmp_path, then, sent):
+    kit = load_balancing_kit(tmp_path, f'lb_start_or_next(1, "fax"); {then} t_relay();')
+    assert call(kit, "sip:49@127.0.0.1") == sent
+
+
+@pytest.mark.parametrize("method", ["INVITE", "REGISTER"])
+def test_100_trying_of_the_script_is_sent_once(tmp_path, method):
+    kit = converted_kit(tmp_path, ROUTE.format('send_reply(100, "Trying"); t_relay();'))
+    sent = kit.request(method, "sip:192.0.2.7") + kit.advance(0.3)
+    assert [each.line for each in sent].count("100 Trying") == 1

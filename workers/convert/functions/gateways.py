@@ -34,6 +34,7 @@ from workers.convert.output.code import (
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
     INT_TYPE,
+    NULLABLE_TYPES,
     TERNARY_PRECEDENCE,
     TRUE_LITERAL,
     PythonExpression,
@@ -44,6 +45,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import Call, format_expression
+from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 
 # What the hashing algorithms of dispatcher hash.
@@ -59,6 +61,7 @@ _URI_FAILOVER_CODE_BY_FUNCTION: Final = {
     "use_next_gw": "use_next_gateway(request)",
     "next_gw": "use_next_gateway(request, keeps_params=False)",
 }
+_SELECTED_BY_FACT_PREFIX: Final = "gateways are selected by "
 _MODULE_BY_FUNCTION_PREFIX: Final = {
     "ds": "dispatcher",
     "lb": "load_balancer",
@@ -76,10 +79,26 @@ def _build_gateway_selection_expression(
     if scope.routing_phase not in (ROUTING_PHASE_REQUEST, ROUTING_PHASE_FAILURE):
         return reject_script_function_call(scope, call, "gateways are selected before the relay")
     report_that_ack_ignores_destination(scope)
+    _report_selection_by_two_modules(scope, call)
     scope.add_request_facts(
         Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED, *facts
     )
     return PythonExpression(code, BOOL_TYPE)
+
+
+def _report_selection_by_two_modules(scope: TranslationScope, call: Call) -> None:
+    """Report a selection that replaces the failover list or the attributes of another module's."""
+    mode = CONVERSION_BY_FUNCTION_NAME[call.name].conversion_mode
+    fact = f"{_SELECTED_BY_FACT_PREFIX}{mode}"
+    is_needed_later = scope.script.calls("t_on_failure") or scope.modparam("dispatcher.attrs_avp")
+    if is_needed_later and set(scope.flow_state.facts_with_prefix(_SELECTED_BY_FACT_PREFIX)) - {
+        fact
+    }:
+        scope.add_report_note(
+            f"{call.name}() replaces the gateways that another module has selected:"
+            " failover, marks and attributes concern only the new ones"
+        )
+    scope.add_request_facts(fact)
 
 
 def _build_skip_argument(scope: TranslationScope, module: str) -> str:
@@ -204,25 +223,27 @@ def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpressi
         scope.add_report_note(text)
     continues = call.name != "lb_start" and scope.may_have_request_fact(Fact.GATEWAY_SELECTED)
     resource = translate_argument_to_str(scope, call, 1).text
-    options = f"resource={resource}, {_build_skip_argument(scope, 'load_balancer')}"
-    code = _build_gateway_selection_expression(
-        scope, call, f"select_gateways(request, {name}, {options})"
-    )
+    arguments = f"{name}, {resource}, {_build_skip_argument(scope, 'load_balancer')}"
+    code = _build_gateway_selection_expression(scope, call, f"load_balance(request, {arguments})")
     text = f'next_gateway(request) if request.values.get("resource") else {code.text}'
     return PythonExpression(text, BOOL_TYPE, TERNARY_PRECEDENCE) if continues else code
 
 
 def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate drouting's `do_routing(1)`."""
-    group = ""
+    group = guard = ""
     if argument_text(scope, call):
-        group = f"group={as_int(translate_argument(scope, call.arguments[0])).text}"
+        value = translate_argument(scope, call.arguments[0])
+        group = f"group={as_int(value).text}"
+        if value.kind in NULLABLE_TYPES:  # null is an error, not group 0
+            guard = f"{value.as_parenthesized_operand(ADDITION_PRECEDENCE)} is not None and "
     elif not scope.modparam("drouting.default_group"):
         text = "do_routing() failed for a caller who is not in dr_groups; here group 0 applies"
         scope.add_report_note(text, SEVERITY_SECURITY)
     code = (
         f"do_routing(request, request.routes({group}), {_build_skip_argument(scope, 'drouting')})"
     )
+    code = f"({guard}{code})" if guard else code
     return _build_gateway_selection_expression(scope, call, code, Fact.GATEWAY_IN_REQUEST_URI)
 
 
@@ -235,6 +256,7 @@ def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
     )
     group = as_int(translate_argument(scope, call.arguments[0])).text
     arguments = f"request.routes({number}group={group}), {_build_skip_argument(scope, 'lcr')}"
+    _report_selection_by_two_modules(scope, call)
     scope.emit_line(f'request.values["gateways"] = request.select_gateways({arguments})')
     scope.return_code = PythonExpression('(1 if request.values["gateways"] else 2)', INT_TYPE)
     return TRUE_LITERAL

@@ -38,6 +38,7 @@ from workers.convert.output.code import (
     as_str,
     int_literal_value,
     logical_and,
+    negate_expression,
     str_literal,
     str_literal_value,
 )
@@ -59,7 +60,9 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     if number is not None and not 100 <= number <= 699:
         return reject_script_function_call(scope, call, "this is not a status code")
     if number == 100:
-        return scope.skip_statement("sipherd sends 100 Trying by itself")
+        is_other = negate_expression(build_method_test(scope, {"INVITE"}))
+        scope.emit_guarded(is_other, "request.reply(100)")
+        return scope.skip_statement("sipherd sends 100 Trying to an INVITE by itself")
     if scope.may_have_request_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
         text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
         scope.add_report_note(text, SEVERITY_MINOR)

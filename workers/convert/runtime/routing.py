@@ -230,7 +230,8 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
         destination = gateway_in_uri(request)
     is_plain = USES_RELAY_TO and not (request.in_dialog or request.has_route or socket or next_hop)
     if isinstance(destination, sipherd.Gateway) and is_plain and "continue_on_6xx" not in options:
-        return request.relay_to(destination, resource=values.get("resource", ""), **options)
+        resource = values.get("resource", "") if values.get("destination") else ""
+        return request.relay_to(destination, resource=resource, **options)
     next_hop = next_hop or getattr(destination, "uri", destination) or None
     return request.relay(next_hop=next_hop, socket=socket, **options)
 
@@ -361,8 +362,24 @@ def select_gateways(
     values = request.values
     if IS_KAMAILIO and limit != 1 and values.get("gateway"):  # an earlier selection follows
         selected += [values["gateway"], *values.get("gateways", ())]
-    values["gateways"], values["resource"] = selected, options.get("resource", "")
+    values["gateways"], values["resource"] = selected, ""
     return next_gateway(request, in_uri)
+
+
+def load_balance(request: sipherd.Request, name: str, resources: str, skip: str) -> bool:
+    """Implement `lb_start()`: route to a gateway that has capacity for all `resources`, which are
+    separated by semicolons. Return False if there is no such gateway, or no resource.
+    """
+    needed = re.findall(r"[^;\s]+", resources)
+    try:
+        usable = [request.select_gateways(name, resource=each, skip=skip) for each in needed]
+    except ValueError:  # there is no such set
+        return False
+    selected = usable and [item for item in usable[0] if all(item in each for each in usable)]
+    if not selected:
+        return False
+    request.values["gateways"], request.values["resource"] = selected, needed[0]
+    return next_gateway(request)
 
 
 def next_turn(request: sipherd.Request, name: str) -> int:
