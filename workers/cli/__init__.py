@@ -53,7 +53,11 @@ def main() -> None:
 
 
 def _roll_back_upgrade(reason: str) -> None:
-    """Roll back to the previous program version if this one failed during a live upgrade."""
+    """Go back to the previous sipherd version after this version has failed to start in a live
+    upgrade.
+
+    Do nothing if this process was not started by a live upgrade, or only for its dry run.
+    """
     if UPGRADE_STATE_FD_ENV_VAR in os.environ and UPGRADE_DRY_RUN_ENV_VAR not in os.environ:
         from workers.cli.start import roll_back_upgrade
 

@@ -113,7 +113,10 @@ class _CdrMerger:
 
 
 def merge_files(files: list[str], encoding: str | None) -> int:
-    """Merge CDR files to standard output; return 1 if a part of them could not be read."""
+    """Merge CDR files into one CDR per call, written to standard output.
+
+    Return the exit status: 1 if some of the input could not be read, otherwise 0.
+    """
     try:
         codecs.lookup(encoding or "utf-8")
     except LookupError:

@@ -59,7 +59,11 @@ COMMANDS: Final[list[Subcommand]] = []
 def register_subcommand(
     name: str, *arguments: SubcommandArgument, usage_of_unparsed_args: str = ""
 ) -> Callable[[CommandFunctionT], CommandFunctionT]:
-    """Register the decorated function as a subcommand; its docstring is the help text."""
+    """Return a decorator that registers a function as the subcommand `name` of `sipherd`.
+
+    The function's docstring becomes the help text. `usage_of_unparsed_args` is the usage text for
+    arguments that argparse does not parse.
+    """
 
     def register(handler: CommandFunctionT) -> CommandFunctionT:
         COMMANDS.append(Subcommand(name, handler, arguments, usage_of_unparsed_args))
@@ -565,8 +569,11 @@ def db_diff(file: Path | None, config: Path) -> None:
 
 
 def _list_provisioned_rows(config: Config) -> list[str]:
-    """List the rows, with checksums, of the tables named in `[cluster] provisioned`. If that
-    setting is empty, use the tables that are replicated by default.
+    """Return the output of `sipherd db rows`: the records of the provisioned tables, each with a
+    checksum.
+
+    The tables are those in `[cluster] provisioned` or, if that setting is empty, those that a
+    cluster replicates by default.
     """
     from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
     from workers.storage import setup
@@ -590,7 +597,11 @@ def _first_sql_url(config: Config) -> str:
 
 
 def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -> int:
-    """Run `operation` on each database and print its messages. Return the number of messages."""
+    """Call `operation` with the URL of each database in `[storage] urls`, and print the messages
+    that it returns.
+
+    `config` is the path of the configuration file. Return the total number of messages.
+    """
     message_count = 0
     for number, url in enumerate(_load_config_file(config).storage.urls):
         messages = operation(url)

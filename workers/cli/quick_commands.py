@@ -1,5 +1,5 @@
-"""`sipherd run`, `stop`, `print_health`, `print_supervisor_pid` and `run_control_command`, which
-must start fast for scripts.
+"""The subcommands that must start quickly because scripts wait for them, such as `sipherd run`,
+`stop`, `health`, `pid` and `ctl`.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ def run(config: Path) -> NoReturn:
 
 
 def _check_toml_syntax(file: Path) -> None:
-    """Check the TOML syntax of the configuration file, and raise ConfigError if it is invalid.
+    """Raise ConfigError if the configuration file is not valid TOML.
 
-    This runs before the slow imports, so that a start with a broken file fails at once. Another
-    node may be waiting for the outcome before it restarts.
+    This runs before the slow imports, so that a start with a broken file fails at once. The delay
+    matters because another cluster node may postpone its own restart until this start has succeeded
+    or failed.
     """
     try:
         parse_config_toml(file, read_config_text(file))

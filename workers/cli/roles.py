@@ -16,9 +16,10 @@ _MAX_COMMAND_DURATION_S = 30.0  # ds_reload waits for a read that began after it
 
 
 def build_child_specs(config: Config) -> list[ChildSpec]:
-    """Return the specs of all child processes that the supervisor starts on this node.
+    """Return the specifications of all child processes that the supervisor starts on this node.
 
-    The SIP workers come last in the list, so that their number can grow.
+    The SIP workers come last, so that more of them can be added without changing the position of
+    the other processes.
     """
     grace_s = config.workers.grace_seconds
     optional_specs = []

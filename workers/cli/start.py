@@ -117,9 +117,11 @@ def _supervise(resources: SupervisorResources, children: ChildProcesses) -> int:
 
 
 def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState) -> int:
-    """Test whether this program version could take over from the running server.
+    """Test whether this sipherd version could replace the running server in a live upgrade.
 
-    Every step of the live upgrade is performed except the takeover itself.
+    The state that the running server passed on (`state`) is adopted, and the policy is loaded and
+    self-tested, but the running server stays in charge. Return the exit status 0, or raise an error
+    if a step fails.
     """
     from workers.settings.script_lint import reject_missing_awaits  # only needed for a dry run
 
@@ -140,7 +142,10 @@ def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState
 
 
 def _config_before_failed_upgrade() -> Config | None:
-    """Return the configuration in use before a rolled-back upgrade, or None if there is none."""
+    """Return the configuration that the server used before a live upgrade failed.
+
+    Return None unless this process was started to roll back such an upgrade.
+    """
     if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         return None
     program = upgrade_state.read_upgrade_state(os.environ).restored_program
@@ -160,7 +165,11 @@ def roll_back_upgrade(reason: str, environment: Mapping[str, str] = {}) -> NoRet
 
 
 def require_compiled_modules(config: Config) -> None:
-    """Raise an error if the compiled modules are missing and pure Python is not allowed."""
+    """Raise SipherdError if sipherd's Cython extension modules have not been built.
+
+    The check is skipped if running as plain Python is allowed, by `[workers] pure` or by an
+    environment variable.
+    """
     if not (config.workers.pure or PURE_PYTHON_ENV_VAR in os.environ or is_compiled()):
         raise SipherdError(
             f"the compiled modules are missing under {sys.prefix}: build them with ./run or "

@@ -99,14 +99,22 @@ def _connect_and_send(directory: Path, request: bytes, deadline: float) -> socke
 
 
 def _send_request(server: socket.socket, request: bytes, directory: Path, deadline: float) -> None:
-    """Send the whole request. Raise TimeoutError at the deadline or if the server is frozen."""
+    """Send all of `request` on the control socket `server`.
+
+    Raise TimeoutError once `deadline` has passed, or if the heartbeats in the runtime directory
+    `directory` show that the whole server hangs.
+    """
     unsent = memoryview(request)
     while unsent:
         unsent = unsent[_retry_on_timeout(partial(server.send, unsent), directory, deadline) :]
 
 
 def _read_line(server: socket.socket, directory: Path, deadline: float) -> bytes:
-    """Read one line. Raise TimeoutError at the deadline or if the server is frozen."""
+    """Read one line from the control socket `server`.
+
+    Raise TimeoutError once `deadline` has passed, or if the heartbeats in the runtime directory
+    `directory` show that the whole server hangs.
+    """
     line = bytearray()
     while not line.endswith(b"\n"):
         chunk = _retry_on_timeout(partial(server.recv, READ_CHUNK_BYTES), directory, deadline)
@@ -117,7 +125,11 @@ def _read_line(server: socket.socket, directory: Path, deadline: float) -> bytes
 
 
 def _retry_on_timeout(call: Callable[[], ResultT], directory: Path, deadline: float) -> ResultT:
-    """Repeat a socket call that times out, until the deadline or until the server is frozen."""
+    """Call the socket operation `call`, and repeat it whenever it times out.
+
+    Raise TimeoutError once the monotonic time `deadline` has passed, or as soon as the heartbeats
+    in the runtime directory `directory` show that the whole server hangs.
+    """
     while True:
         try:
             return call()

@@ -1,6 +1,7 @@
-"""Turns history events into English sentences.
+"""Describes the entries of the event history (registrations, calls, failures) in English sentences.
 
-The phone or address that the operator searched for is left out of the sentences.
+The sentences are shown as search results, so they do not repeat the phone or address that the
+operator searched for.
 """
 
 from __future__ import annotations

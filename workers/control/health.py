@@ -101,9 +101,10 @@ class HealthCheckInputs(NamedTuple):
 
 
 def get_health_sources(tables: SharedTables) -> HealthCheckInputs:
-    """Return the shared memory areas that a health check reads, taken from already open tables.
+    """Collect the inputs of the health check from the shared-memory tables that this process
+    already has open.
 
-    This is for checks that run inside a server process.
+    This is for health checks that run inside one of the server's processes.
     """
     return HealthCheckInputs(
         tables.process_table,
@@ -115,7 +116,11 @@ def get_health_sources(tables: SharedTables) -> HealthCheckInputs:
 
 
 def evaluate_health(sources: HealthCheckInputs, now_ms: int, wall_ms: int) -> HealthCheckResult:
-    """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
+    """Evaluate a server's health from its shared memory.
+
+    `now_ms` is the current monotonic time and `wall_ms` the current Unix time, both in
+    milliseconds.
+    """
     if reasons := _not_serving_reason(sources, now_ms):
         return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {reasons}")
     storage = (
@@ -202,11 +207,12 @@ def _check_health_once(directory: Path) -> HealthCheckResult:
 
 
 def is_server_frozen(directory: Path) -> bool:
-    """Return True if all server processes are unresponsive, including the supervisor that would
-    restart the others.
+    """Return True if the server with this runtime directory hangs and cannot recover by itself.
 
-    Missing heartbeats alone prove nothing: workers may have just crashed or be running a slow
-    policy, and on a busy machine all processes may be waiting for a CPU.
+    Missing worker heartbeats alone prove nothing: workers may have just crashed or be running a
+    slow policy, and the supervisor would restart them. The supervisor must therefore also be
+    suspended, or have stopped sending heartbeats. A supervisor that is only waiting for a CPU on a
+    busy machine does not count as hanging.
     """
     try:
         sources = _open_health_sources(directory)
@@ -282,9 +288,11 @@ def _not_serving_reason(sources: HealthCheckInputs, now_ms: int) -> str:
 
 
 def database_not_loaded_reason(sources: HealthCheckInputs) -> str:
-    """Return why the node is still waiting for its initial database load, or "" if it is not.
+    """Return a message if the node is still loading its data from the database after a start,
+    otherwise "".
 
-    A node does not wait if it has no storage process or if all its databases are down.
+    The result is also "" if the node has no storage process or all its databases are down, because
+    the node then does not wait for the data.
     """
     if not _has_process(sources, "storage"):
         return ""
@@ -298,10 +306,12 @@ def database_not_loaded_reason(sources: HealthCheckInputs) -> str:
 
 
 def _workers_frozen_for_ms(sources: HealthCheckInputs, now_ms: int) -> int:
-    """Return for how many milliseconds all workers have been frozen, or 0 if they are not frozen.
+    """Return the milliseconds since the last heartbeat of any SIP worker if all workers hang,
+    otherwise 0.
 
-    They count as frozen once none of them has sent a heartbeat within a time limit. The limit is
-    longer while the supervisor is alive, because all workers may be running a slow policy at once.
+    The workers count as hanging once that time exceeds a threshold. The threshold is higher while
+    the supervisor still sends heartbeats, because all workers may just be running a slow policy at
+    once.
     """
     workers_ms = min(_heartbeat_ages_ms(sources, now_ms).values(), default=0)
     supervisor = sources.process_table.read_row(0)
@@ -330,9 +340,10 @@ def _heartbeat_ages_ms(sources: HealthCheckInputs, now_ms: int) -> dict[int, int
 
 
 def _has_heartbeat(row: ProcessRow) -> bool:
-    """Return True once a process has sent its first heartbeat.
+    """Return True if the process in this row of the process table has sent a heartbeat.
 
-    Until then the heartbeat field holds the start time, which uses a different clock.
+    Before the first heartbeat, `last_heartbeat_at` holds the start time. That comes from a
+    different clock and cannot be compared with heartbeat times.
     """
     return row.pid != 0 and row.last_heartbeat_at != row.started_at
 

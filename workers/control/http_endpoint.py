@@ -107,7 +107,9 @@ class HttpWrongPassword(HttpRejection):
 
 
 def own_host_names(config: Config) -> tuple[str, ...]:
-    """Return this server's host name and the SIP domains in the current configuration."""
+    """Return the names that belong to this server: the machine's host name and the SIP domains in
+    `[node] domains`.
+    """
     return socket.gethostname().lower(), *config.node.domains
 
 
@@ -196,7 +198,11 @@ class HttpEndpoint(ABC):
             await _discard_rest_of_request(stream)
 
     def _throttle_and_check(self, request: h11.Request, stream: BufferedSocketStream) -> None:
-        """Validate a request, replying 429 to a source with too many recent wrong passwords."""
+        """Raise `HttpRejection` if an HTTP request must not be served.
+
+        A request with credentials gets 429 while too many wrong passwords from the same source are
+        still being delayed. All other requests are checked by `reject_if_not_allowed`.
+        """
         has_credentials = any(name == b"authorization" for name, _ in request.headers)
         if (
             has_credentials
@@ -243,7 +249,11 @@ def request_path(request: h11.Request) -> bytes:
 
 
 async def _read_request(stream: BufferedSocketStream, http: h11.Connection) -> h11.Request:
-    """Read and parse a request's head, adding an empty Host header if it has none."""
+    """Read the request line and headers of an HTTP request, and parse them with the h11 connection
+    `http`.
+
+    An empty Host header is added if there is none, because h11 would reject the request otherwise.
+    """
     head = bytearray()
     while not (end := END_OF_HEADERS.search(head)) and len(head) <= MAX_HEADER_BYTES:
         # not HTTP (TLS, for example), so no line end may ever arrive
@@ -303,7 +313,11 @@ async def _discard_rest_of_request(stream: BufferedSocketStream) -> None:
 def _serialize_response(
     http: h11.Connection, response: HttpResponse, has_body: bool
 ) -> Iterator[CommandResponseBody]:
-    """Serialize an HTTP response into the byte chunks to send."""
+    """Serialize an HTTP response and yield the chunks of bytes to send.
+
+    `http` is the connection's h11 state. If `has_body` is False, only the status line and the
+    headers are sent.
+    """
     headers = [
         ("Content-Type", response.content_type),
         ("Content-Length", str(len(response.body))),

@@ -134,7 +134,10 @@ def render_events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
 
 
 def render_button_form(label: str, method: str = "post", **fields: str) -> str:
-    """Render a form with hidden fields and a single button."""
+    """Render an HTML form that consists of one button with the text `label`.
+
+    The button submits `fields` to the status page, as hidden inputs, with the HTTP method `method`.
+    """
     inputs = "".join(
         f'<input type=hidden name={name} value="{html.escape(value)}">'
         for name, value in fields.items()
@@ -164,7 +167,13 @@ def render_charts(samples: Sequence[MetricSample], now: int) -> str:
 
 
 def render_svg_path(points: list[tuple[int, int]], maximum: int) -> str:
-    """Return an SVG path through (second, value) points, with gaps for missing samples."""
+    """Return the SVG path data for the line of a 24-hour chart. The line is interrupted where
+    samples are missing.
+
+    Args:
+        points: The samples, as (seconds from the left edge of the chart, value).
+        maximum: The value at the top of the chart.
+    """
     steps, previous_second = [], -DAY_S
     for second, value in points:
         x = second * _CHART_WIDTH / DAY_S
@@ -198,7 +207,13 @@ def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
 
 
 def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], start_us: int) -> str:
-    """Render one message of a ladder diagram as an arrow between two columns."""
+    """Render one SIP message as an HTML table row of a ladder diagram, with an arrow from sender to
+    receiver.
+
+    Args:
+        column_addresses: The address that each column of the diagram stands for.
+        start_us: The time of the call's first message, in microseconds.
+    """
     source = column_addresses.index(message.source)
     destination = column_addresses.index(message.destination)
     left, right = min(source, destination), max(source, destination)

@@ -207,7 +207,12 @@ class _GatewayMetricsCollector:
         return family
 
     def _call_limit_metric(self, rows: dict[str, int]) -> Metric:
-        """Return the call limits of gateways that have one, including `lb_resize` changes."""
+        """Return the gauge of concurrent call limits, with a sample for each gateway that has a
+        limit.
+
+        A limit set with `lb_resize` overrides the configured one. `rows` maps gateway names to
+        their rows in the shared gateway state table.
+        """
         family = GaugeMetricFamily(
             "sipherd_gateway_capacity", "Concurrent call limit of the gateway.", labels=["gateway"]
         )
@@ -282,7 +287,11 @@ def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
 
 
 def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
-    """Yield histograms of queue delay and of total message processing time."""
+    """Yield the Prometheus histograms of SIP message latency.
+
+    Both start when the kernel receives a message. The queue delay ends when a worker reads the
+    message, and the processing time ends when the worker sends the resulting messages.
+    """
     queue_delay = HistogramMetricFamily(
         "sipherd_queue_delay_seconds",
         "Time from the kernel receiving a message to a worker reading it.",
@@ -309,7 +318,12 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
 def _read_histogram(
     process_table: ProcessTable, first_counter: int
 ) -> tuple[list[tuple[str, float]], float]:
-    """Return a histogram's cumulative buckets and sum in prometheus_client's format."""
+    """Read a latency histogram from shared memory and return it as (cumulative buckets, sum in
+    seconds) for prometheus_client.
+
+    The histogram is stored in consecutive counters of the process table, starting at index
+    `first_counter`.
+    """
     buckets: list[tuple[str, float]] = []
     total = 0
     for bucket, upper_bound in enumerate(
@@ -329,10 +343,11 @@ def _read_histogram(
 
 
 def collect_kernel_drops(listeners: Iterable[Endpoint]) -> Metric:
-    """Return a metric that counts the UDP datagrams dropped by the kernel, per listening address.
+    """Return the Prometheus counter of UDP datagrams that the kernel dropped, per listening
+    address.
 
-    It includes datagrams lost to a full receive buffer and those that a worker asked the kernel to
-    drop.
+    The numbers come from /proc/net. They include both receive buffer overflows and datagrams that
+    the kernel discarded deliberately at a worker's request.
     """
     names = {format_proc_net_address(listener): str(listener) for listener in listeners}
     dropped = dict.fromkeys(names.values(), 0)
@@ -624,7 +639,11 @@ class MetricsEndpoint(HttpEndpoint):
     async def handle_request(
         self, path: bytes, body: bytes = b"", method: bytes = b"GET"
     ) -> HttpResponse:
-        """Return the metrics for `/metrics`, and the health status for the other paths."""
+        """Respond to a request for `/metrics`, `/health` or `/live`.
+
+        `/health` returns 200 if the node is ready for traffic, and `/live` returns 200 unless its
+        status is "not serving". Otherwise they return 503.
+        """
         if path != _METRICS_PATH:
             health = current_health(self._health_check_inputs)
             is_alive = health.status is not HealthStatus.NOT_SERVING

@@ -93,7 +93,11 @@ async def _serve(process_context: ChildProcessContext) -> None:
 def _serve_http(
     process_context: ChildProcessContext, endpoint: JsonRpcServer
 ) -> list[tuple[HttpEndpoint, asyncio.Task[None]]]:
-    """Start the configured HTTP endpoints for metrics and management commands."""
+    """Start the configured HTTP listeners for metrics and management commands, and return each with
+    its asyncio task.
+
+    `endpoint` is the JSON-RPC server that executes the commands received over HTTP.
+    """
     http_endpoints: list[HttpEndpoint] = []
     metrics, command_address = (
         process_context.config.metrics.listen,
@@ -212,7 +216,9 @@ class JsonRpcServer:
             )
 
     def _can_run_without_fork(self, line: bytes) -> bool:
-        """Return True if a request is cheap enough to handle without forking."""
+        """Return True if the JSON-RPC request in `line` is cheap enough to handle in the control
+        process itself, instead of in a forked child.
+        """
         if len(line) > _MAX_REQUEST_BYTES_WITHOUT_FORK:
             return False
         try:

@@ -95,7 +95,11 @@ class NodeStatistics:
         }
 
     def select_statistic_types(self, selectors: list[str]) -> dict[str, str]:
-        """Return "incremental" or "non-incremental" for each matching statistic."""
+        """Return the OpenSIPS type of each selected statistic: "incremental" for a counter and
+        "non-incremental" for a gauge.
+
+        Each selector is "all", "group:", "group:name" or "name".
+        """
         return {
             name: _STAT_TYPE_INCREMENTAL
             if is_monotonic_counter(name)
@@ -201,7 +205,9 @@ class NodeStatistics:
         }
 
     def _queued_bytes_in_worker_inboxes(self) -> int:
-        """Return the total bytes queued in the inboxes of all workers."""
+        """Return the total size in bytes of the messages that other processes have queued for the
+        SIP workers and that have not been read yet.
+        """
         process_context = self._process_context
         active_slots = process_context.tables.worker_table.active_slots()
         return sum(

@@ -92,7 +92,11 @@ class StatusPage:
         )
 
     def render(self, fields: Mapping[str, str]) -> bytes:
-        """Render the page: a confirmation, search results, the phone list or the overview."""
+        """Render the status page as HTML.
+
+        The URL's query parameters `fields` select the content: `end` or `gateway` a confirmation
+        prompt, `q` search results, and `phones` the phone list. The default is the overview.
+        """
         query = fields.get("q", "").strip()
         gateways = self._run_command("gateway_list").get("Gateways", [])
         if self._shows_action_buttons and ("end" in fields or "gateway" in fields):
@@ -170,7 +174,11 @@ class StatusPage:
         )
 
     def _recent_failure_rows(self) -> Iterator[tuple[str, str, bool]]:
-        """Yield the latest failure for each cause, with the number of similar failures."""
+        """Yield the status page's table rows for the failures of the last 24 hours.
+
+        Failures with the same cause share one row, which shows the latest of them and how many
+        others there were. A row is (time, description, is_failure).
+        """
         failures = list(
             islice(
                 self._event_history.newest_events_in_category(EventCategory.FAILURES),
@@ -379,7 +387,11 @@ class StatusPage:
         return render_table("Traced calls", ("Time", "Call"), rows)
 
     def _gateway_events(self, name: bytes, state_events: list[HistoryEvent]) -> list[HistoryEvent]:
-        """Return a gateway's most recent calls, merged with its up and down events."""
+        """Return the latest history events of the gateway `name`, newest first.
+
+        Its calls are read from the history and merged with `state_events`, which record when it
+        went up or down.
+        """
         categories = (EventCategory.GATEWAY_CALLS, EventCategory.FAILURES)
         calls = [
             item
@@ -476,7 +488,11 @@ def _format_sip_status_suffix(event: HistoryEvent | None) -> str:
 
 
 def _render_confirmation_prompt(fields: Mapping[str, str]) -> str:
-    """Render the confirmation prompt for ending a call or disabling a gateway."""
+    """Render the status page's confirmation prompt for ending a call or disabling a gateway.
+
+    `fields` are the URL's query parameters, in which `end` identifies the call or `gateway` names
+    the gateway.
+    """
     if "end" in fields:
         prompt, label = "End this call?", "End call"
         hidden_fields = {name: fields[name] for name in ("q", "end") if name in fields}
@@ -493,7 +509,11 @@ def _render_confirmation_prompt(fields: Mapping[str, str]) -> str:
 
 
 def run_button_action(commands: CommandRegistry, fields: dict[str, str]) -> bytes:
-    """Run the action of a status page button. Return the redirect path or an error text."""
+    """Execute the POST of a status page button: end a call, or enable or disable a gateway.
+
+    `fields` are the submitted form fields. Return the path to redirect to, which starts with "/",
+    or the error message if the command failed.
+    """
     try:
         if "end" in fields:
             commands.call("dlg_end_dlg", [fields["end"]])

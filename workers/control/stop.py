@@ -17,7 +17,11 @@ POLL_INTERVAL_S: Final = 0.01
 
 
 def stop_server(directory: Path, timeout_s: float = _STOP_TIMEOUT_S) -> None:
-    """Stop the server with SIGTERM, or with SIGKILL if it is frozen or exceeds the timeout."""
+    """Stop the server with this runtime directory, and wait until it has exited.
+
+    The supervisor gets SIGTERM for a graceful shutdown. It gets SIGKILL if the server hangs or is
+    still running after `timeout_s`.
+    """
     deadline = time.monotonic() + timeout_s
     stopping_pid = supervisor_pid(directory) if is_server_stopping(directory) else 0
     while is_runtime_dir_in_use(directory):

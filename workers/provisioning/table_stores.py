@@ -175,8 +175,11 @@ class TableStore(ProvisioningRecordStore[BodyT]):
             self.connection.execute(delete(self._table).where(is_listed))
 
     def _adapt_row_to_table_columns(self, row: Row, path: FieldPath) -> Row:
-        """Remove from a row the columns that the table's schema version lacks. Reject the write if
-        one of them has a non-default value.
+        """Return `row` without the columns that the table lacks because it has another schema
+        version.
+
+        Raise a 409 `Problem` if that would discard a non-default value. `path` is the record's
+        position in the request body, for the error message.
         """
         for name in row.keys() - self._columns:
             default = getattr(
@@ -388,10 +391,11 @@ class RouteStore(TableStore[Route]):
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
     def pop_record_rows(self, record_id: str) -> list[Row]:
-        """Return the `dr_rules` rows that belong only to this route, to be overwritten or
-        deleted.
+        """Detach a route from its `dr_rules` rows, and return the rows that the caller must
+        overwrite or delete.
 
-        A row that also serves other routing groups stays, with this route's group removed from it.
+        A row that other routing groups also use is not returned. It stays in the database, and this
+        route's group is removed from its `groupid` column.
         """
         group, own_rows = int(record_id.partition("/")[0]), []
         for row in super().pop_record_rows(record_id):

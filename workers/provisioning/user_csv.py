@@ -112,7 +112,11 @@ class UserImport:
         return warnings
 
     def write_to_database(self, url: str) -> dict[tuple[str, str], WriteOutcome]:
-        """Write all users to a database in one transaction, and return the outcome for each."""
+        """Write all imported users to the database at `url` in one transaction.
+
+        Return the `WriteOutcome` of each user, by (username, domain). If a user is rejected, raise
+        a SipherdError with the CSV line number.
+        """
         users = list(self._users.values())
         outcomes: list[WriteOutcome] = []
 
@@ -136,8 +140,10 @@ class UserImport:
         return dict(zip(self._users, outcomes, strict=True))
 
     def _read_domains_and_domainless_users(self, connection: Connection) -> list[str]:
-        """Read from the database this server's SIP domains and the names of the users that are
-        stored without a domain. Both are needed to interpret the CSV rows.
+        """Load the database contents that are needed to interpret the CSV rows.
+
+        These are the server's SIP domains and the names of the users that are stored without a
+        domain. Both are saved in this object; the returned list of messages is always empty.
         """
         if inspect(connection).has_table(schema.domain_table.name):
             rows = [row_to_fields(row) for row in connection.execute(build_domains_query([]))]
@@ -216,7 +222,12 @@ class UserImport:
             raise SipherdError(reason) from None
 
     def _parse_credentials(self, record: CsvRow, name: str, domain: str) -> UserWrite:
-        """Return the user with the row's password or, if it has none, with its hashes."""
+        """Return the `UserWrite` for the user `name`@`domain`, with the credentials from the CSV
+        row `record`.
+
+        The password column is used if it is filled, and otherwise the hash columns such as `ha1`.
+        Raise SipherdError if the credentials are missing or invalid.
+        """
         auth, password = self._config.auth, record.cells.get("password", "")
         if password.strip():
             if _CONTROL_CHAR_PATTERN.search(password):
@@ -275,8 +286,11 @@ def export_users(url: str, config: Config) -> str:
 
 
 def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, str]:
-    """Return a user's CSV cells by column. The plaintext password is exported only with
-    `calculate_ha1` or if the user has no hash.
+    """Convert a `subscriber` row to CSV cells, by column name.
+
+    The credentials are normally exported as hashes. A stored plaintext password is exported instead
+    if the user has no hash, or if `calculate_ha1` (the `[auth]` setting that computes hashes from
+    passwords) is True.
     """
     hashes = {
         column: value

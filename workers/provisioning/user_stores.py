@@ -69,8 +69,14 @@ def _read_page(
     after: str,
     limit: int,
 ) -> RecordPage:
-    """Read one page of users or aliases for a list request, sorted by the two columns in `key`
-    (name and domain).
+    """Read one page of users or aliases for a list request of the provisioning API.
+
+    Args:
+        query: The SELECT statement for all records.
+        key: The name and domain columns, by which the records are sorted.
+        render: Converts a row to its API record.
+        after: The id of the previous page's last record, or "" for the first page.
+        limit: The maximum number of records on the page.
     """
     name, domain = key
     if after:
@@ -119,8 +125,10 @@ class UserStore(ProvisioningRecordStore[User]):
         return outcomes.count(WriteOutcome.ADDED)
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
-        """Delete the user with the id `record_id`, and that user's aliases. Return False if the
-        user does not exist.
+        """Delete the user with the id `record_id`, and that user's aliases.
+
+        Return False if the user does not exist. `path` is part of the base class's interface and is
+        not used.
         """
         user = _split_user_id(record_id)
         aliases = subscribers.delete_user(self.connection, *user)
@@ -191,7 +199,10 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         return sum(self._put_one(entry) for entry in entries)
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
-        """Delete the alias with the id `record_id`. Return False if it does not exist."""
+        """Delete the alias with the id `record_id`, or return False if it does not exist.
+
+        `path` is part of the base class's interface and is not used.
+        """
         self.changed_records.changed_users_and_aliases.add(_split_user_id(record_id))
         if self.get(record_id) is None:
             return False

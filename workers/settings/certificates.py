@@ -199,7 +199,12 @@ class CertificateKeyPair:
                 ) from None
 
     def with_sorted_chain(self, issuer_of_leaf: Any) -> CertificateKeyPair:
-        """Return a copy with each certificate before its issuer, as old phones require."""
+        """Return a copy whose chain is ordered so that each certificate precedes its issuer, as old
+        phones require.
+
+        `issuer_of_leaf` is the issuer name in the first certificate of the chain. Certificates that
+        are not part of the path come last.
+        """
         unsorted = {item: _subject_and_issuer(item) for item in self.chain[1:]}
         chain = [self.chain[0]]
         while next_issuer := next(
@@ -220,7 +225,9 @@ def _subject_and_issuer(authority: bytes) -> tuple[Any, Any]:
 
 
 def _permissive_context(protocol: int) -> ssl.SSLContext:
-    """Create an SSL context that accepts certificates and keys of any strength."""
+    """Create an SSL context with OpenSSL security level 0, so that it accepts even weak keys,
+    signatures and ciphers.
+    """
     context = ssl.SSLContext(protocol)
     context.set_ciphers("ALL:@SECLEVEL=0")
     return context

@@ -40,7 +40,10 @@ _REPLICATED_DATA_NAMES: Final = tuple(each.name for each in REPLICATED_DATA_KIND
 
 
 def parse_cluster_url(value: object) -> Endpoint:
-    """Parse the URL of a cluster node. Heartbeats use the next higher port."""
+    """Parse the URL of a cluster node into its address and port. Raise ValueError if it is invalid.
+
+    Port 65535 is rejected, because a node also uses the next higher port for heartbeats.
+    """
     if isinstance(value, Endpoint):
         return value
     text = value if isinstance(value, str) else ""
@@ -222,7 +225,7 @@ class ClusterMembershipSettings(SettingsSection):
 
 
 class AdditionalClusterSettings(ClusterMembershipSettings):
-    """An additional cluster that uses the same sockets and has fewer settings."""
+    """Membership of this node in a further cluster, which shares the main cluster's sockets."""
 
     id: Annotated[WholeNumber, Field(ge=1, le=65_535)]
     contents: tuple[ReplicatedDataName, ...]

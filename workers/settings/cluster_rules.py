@@ -57,10 +57,11 @@ def gateway_quota_cluster_id(config: Config) -> int:
 
 
 def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
-    """Return how many seconds a replicated registration or dialog can stay valid without being
-    updated.
+    """Return the longest time, in seconds, that a replicated registration or dialog stays valid
+    without an update.
 
-    During that time, a peer that missed a record's deletion could replicate the record again.
+    For that long, a peer that missed a record's deletion could replicate the record again. Dialogs
+    count only if they are in `contents`, the kinds of data that the cluster replicates.
     """
     lifetimes = [config.max_registration_seconds]
     if CLUSTER_CONTENTS_DIALOGS in contents:
@@ -71,8 +72,11 @@ def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
 def build_cluster_protocol_settings(
     config: Config, member: ClusterMembershipSettings, peers: tuple[int, ...]
 ) -> ClusterProtocolSettings:
-    """Build the settings of the cluster protocol, such as peers, timers and sharing tags, for one
-    cluster that this node belongs to.
+    """Build the cluster protocol's settings, such as timers and sharing tags, for one cluster.
+
+    Args:
+        member: This node's configuration for that cluster.
+        peers: The node IDs of the other nodes in that cluster.
     """
     cluster = config.cluster
     cluster_timers = ClusterTimers(

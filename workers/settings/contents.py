@@ -1,7 +1,7 @@
 """The kinds of data that a cluster can replicate, with one declaration each.
 
-A new replicated table needs an entry here, a file in `workers/tables/` with its number as
-`change_table_id`, and an adapter in `workers/clusterer/replicated.py`.
+A new replicated table needs three things: an entry here, a module in `workers/tables/` whose
+`change_table_id` is that entry's `table_id`, and an adapter in `workers/clusterer/replicated.py`.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class ReplicationConfig(Protocol):
 
     @property
     def location(self) -> LocationSettings:
-        """The `[location]` section. If it names a sharing tag for failover, stored requests are
-        replicated by default.
+        """The `[location]` section. If it names a sharing tag for failover, the requests that wait
+        for a phone to register after a push notification are replicated by default.
         """
 
     @property
@@ -57,7 +57,9 @@ class ReplicationConfig(Protocol):
 
     @property
     def storage(self) -> StorageSettings:
-        """The `[storage]` section, whose mode says whether registrations are in memory."""
+        """The `[storage]` section. Its `mode` determines whether registrations are kept in memory
+        or only in the database.
+        """
 
 
 def _has_location_in_memory(config: ReplicationConfig) -> bool:
@@ -82,7 +84,9 @@ def _always_replicated(_: ReplicationConfig) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ReplicatedDataKind:
-    """One kind of data that a cluster can replicate: a table's records, or counters."""
+    """One kind of data that a cluster can replicate. It is either the records of a shared-memory
+    table, such as registrations, or a set of counters, such as those of rate limits.
+    """
 
     name: str  # as in [cluster] contents; for a table, also its field in `SharedTables`
     opensips_capability_name: str  # its name in the OpenSIPS clusterer_list_cap output

@@ -157,7 +157,11 @@ def _split_url(url: str) -> SplitResult:
 
 
 def _parse_key_value_url(parts: SplitResult, backend: KeyValueBackend, directory: Path) -> str:
-    """Validate a key-value store URL and make its certificate paths absolute."""
+    """Validate the URL of a key-value store, such as redis://host:6379/0, and return it normalized.
+
+    Relative paths of TLS files in its options are resolved against `directory`. Raise ValueError if
+    the URL is invalid or the client package for `backend` is not installed.
+    """
     if parts.fragment or "@" in parts.path:
         raise ValueError("has a # or / in its password: write %23 or %2F")
     if "@" in parts.query and not _has_valid_host_port(parts):
@@ -192,7 +196,12 @@ def _has_valid_port(parts: SplitResult) -> bool:
 
 
 def resolve_secret(value: str, directory: Path) -> str:
-    """Resolve a secret: read `env:NAME` or `file:NAME`, or else return the value itself."""
+    """Return the secret that a setting's value stands for.
+
+    `env:NAME` is read from an environment variable, and `file:NAME` from a file, relative to
+    `directory`. Any other value is returned unchanged. Raise ValueError if the variable or file
+    cannot be read.
+    """
     if value.startswith(_SECRET_FROM_ENV_PREFIX):
         name = value.removeprefix(_SECRET_FROM_ENV_PREFIX)
         if name not in os.environ:

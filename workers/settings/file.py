@@ -64,9 +64,15 @@ def _drop_redundant_length_errors(errors: list[ErrorDetails]) -> list[ErrorDetai
 def _error_line(
     text: str, lines: dict[tuple[str, ...], int], path: tuple[str, ...], error: ErrorDetails
 ) -> int:
-    """Return the number of the line in the configuration file that a validation error refers to.
+    """Return the line number in the configuration file to report for a validation error.
+
     This is the line of the setting's key or, for an invalid string in an array, the line of that
     string.
+
+    Args:
+        text: The file's contents.
+        lines: The line number of each TOML key, from `find_key_lines`.
+        path: The parts of the invalid setting's dotted name.
     """
     line = line_of_key(lines, path) or 1
     value = error["input"]
@@ -131,7 +137,13 @@ def _contains_table(value: object) -> bool:
 
 
 def _unknown_key_message(name: str, loc: tuple[int | str, ...], value: object) -> str:
-    """Return the error message for an unknown setting or section, with suggestions."""
+    """Return the error message for an unknown setting or section, suggesting valid names.
+
+    Args:
+        name: The unknown key as the message shows it.
+        loc: The key's path in the file, as pydantic reports it.
+        value: The key's value, which is a dict if the key is a section.
+    """
     from difflib import get_close_matches  # imported lazily to keep startup fast
 
     *sections, key = map(str, loc)
@@ -151,7 +163,10 @@ def _unknown_key_message(name: str, loc: tuple[int | str, ...], value: object) -
 
 
 def _section_class(annotation: Any) -> Any:
-    """Return the section class inside a type annotation such as a dict or list, or None."""
+    """Return the settings class that a type annotation contains, or None if it contains none.
+
+    For example, `dict[str, TableSettings]` gives `TableSettings`.
+    """
     if hasattr(annotation, "model_fields"):
         return annotation
     return next(filter(None, map(_section_class, get_args(annotation))), None)

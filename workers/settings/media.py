@@ -16,9 +16,10 @@ _MAX_RELAY_SET_ID: Final = 2**31 - 1
 
 
 def normalize_relay_address(value: object, port: int = DEFAULT_RTPENGINE_NG_PORT) -> object:
-    """Normalize a media relay entry in OpenSIPS syntax: "1 == udp:192.0.2.7:2223=2".
+    """Validate a media relay entry in OpenSIPS syntax and return its normalized form.
 
-    The set number and the weight are optional. `port` is the default port.
+    The syntax is "SET == udp:ADDRESS:PORT=WEIGHT", such as "1 == udp:192.0.2.7:2223=2". The relay
+    set number and the weight are optional. `port` is the default port.
     """
     if not isinstance(value, str):
         return value

@@ -218,7 +218,12 @@ class MetricSettings(SettingsSection):
 
 
 def guessable_secret_warnings(node: NodeSettings) -> Iterator[str]:
-    """Yield a warning if others can guess `[node] secret`, and so forge Route headers."""
+    """Yield a warning if `[node] secret` is easy to guess, which would let an attacker forge Route
+    headers.
+
+    This applies to a published example secret, and to a value that starts with `env:` or `file:`,
+    because this setting uses such a value literally.
+    """
     remedy = "replace it with the output of `openssl rand -hex 32`"
     if node.secret in PUBLIC_EXAMPLE_SECRETS:
         yield f"[node] secret is a published example, so anyone can forge Route headers: {remedy}"

@@ -192,7 +192,11 @@ def run_script(
 
 
 def _error_location(error: BaseException, path: Path) -> str:
-    """Return "file:line" of the script's innermost frame in a traceback, or only the file."""
+    """Return "file:line" for the place in the script `path` where `error` was raised.
+
+    This is the innermost traceback frame that belongs to the script. If there is none, return only
+    the file name.
+    """
     frames = traceback.walk_tb(error.__traceback__)
     lines = [line for frame, line in frames if frame.f_globals.get("__file__") == str(path)]
     return f"{path}:{lines[-1]}" if lines else str(path)
@@ -205,7 +209,16 @@ def _registered_handlers(namespace: dict[str, object]) -> list[Any]:
 def _decorated_script(
     path: Path, namespace: dict[str, object], used_names: frozenset[str], registrations: list[Any]
 ) -> RoutingScript:
-    """Return a script whose handlers were registered with the decorators of `sipherd`."""
+    """Build the `RoutingScript` for a policy that registers its handlers with decorators.
+
+    Raise an error if the policy also defines a handler without a decorator, such as a plain
+    `on_request` function.
+
+    Args:
+        namespace: The policy's global variables.
+        used_names: All names and attributes that occur in the policy's code.
+        registrations: One entry for each handler that a decorator has registered.
+    """
     from proxy.api.public.handlers import ROUTE_FUNCTION_GLOBAL_NAME, Handlers
 
     registered = [registration.function for registration in registrations]

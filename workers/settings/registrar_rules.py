@@ -25,7 +25,9 @@ def configured_domains(process_context: ChildProcessContext) -> tuple[bytes, ...
 
 
 def advertised_addresses(process_context: ChildProcessContext) -> list[Address]:
-    """Return the advertised address of each listener: UDP first, then stream transports."""
+    """Return the address that each listener advertises in SIP headers. The UDP listeners come
+    first, followed by those for TCP, TLS and WebSocket.
+    """
     advertised_by_address = {
         (item.host, item.port): item.advertised or item
         for item in process_context.config.listen.udp
@@ -76,9 +78,10 @@ def build_registrar_rules(process_context: ChildProcessContext) -> RegistrarRule
 
 
 def registrar_options(config: Config, host_names: Sequence[bytes] = ()) -> dict[str, Any]:
-    """Return the keyword arguments for `RegistrarRules` that can be derived from the configuration
-    alone: the `[registrar]` settings, the node ID, and the push and replication options.
-    `host_names` are the machine's names.
+    """Return the keyword arguments for `RegistrarRules` that do not depend on a running server.
+
+    These are the `[registrar]` settings, the node ID, and the push and replication options.
+    `host_names` are this machine's host names.
     """
     options = dict(config.registrar)
     wildcard = [ANY_HOST] if options.pop("any_domain") else []

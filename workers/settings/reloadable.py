@@ -50,10 +50,11 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
 
 
 def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
-    """Return an error message for each restart-only setting that `config` changes.
+    """Return an error message for each setting that `config` changes although it cannot be changed
+    without a restart.
 
-    `old` is the result of `restart_only_settings` in the running server, which may be another
-    version.
+    `old` holds the running server's values, as returned by `restart_only_settings`. In a live
+    upgrade, they come from another sipherd version.
     """
     now = restart_only_settings(config)
     tables = now.pop(SCRIPT_TABLES_SECTION_NAME)
@@ -72,11 +73,16 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
 
 
 def _value_changed(old: Any, new: Any, new_unserialized: Any) -> bool:
-    """Return True if a setting's serialized values `old` and `new` differ. `new_unserialized` is
-    the object from which `new` was serialized.
+    """Return True if a setting's value has changed.
 
-    A field that only one sipherd version has is ignored, but an added or removed dict key is a
-    change.
+    The values may come from different sipherd versions, so a field that only one of them has is
+    ignored. In a setting that is a dict, an added or removed key does count as a change.
+
+    Args:
+        old: The previous value, as JSON data.
+        new: The new value, as JSON data.
+        new_unserialized: The new value as a Python object. It tells a real dict from an object with
+            fields, which look alike in JSON.
     """
     if old is None:
         return new is not None

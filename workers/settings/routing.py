@@ -20,7 +20,11 @@ from workers.settings.value_types import (
 
 
 def default_policy_path(package: Path) -> Path:
-    """Return the path of the bundled policy, in the installed package or the source tree."""
+    """Return the path of the default policy, `conf/routing.py`.
+
+    In an installation it is inside the package directory `package`; in the source tree it is next
+    to that directory.
+    """
     installed = package / "conf" / "routing.py"
     return installed if installed.exists() else package.parent / "conf" / "routing.py"
 

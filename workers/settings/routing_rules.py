@@ -55,8 +55,9 @@ def build_rate_limiter(config: Config, pipes: RateLimitTable, counters: Counters
 def build_script_tables(
     config: Config, files: Mapping[str, ScriptRecordStore], worker: WorkerContext
 ) -> dict[str, ScriptTable]:
-    """Build the key-value table objects that the policy uses, one for each `[tables.NAME]` section,
-    and return them by name. `files` holds the shared memory of each table.
+    """Return the policy's key-value tables by name, one for each `[tables.NAME]` section.
+
+    `files` maps each table's name to the shared-memory store that holds its records.
     """
     table_context = ScriptTableContext(
         config.node.id, worker.record_version_clock, lambda: worker.wall_ms, worker.counters

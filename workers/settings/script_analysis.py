@@ -163,7 +163,11 @@ class ScriptAnalysis:
             self._record_assignment(node, name)
 
     def _record_assignment(self, node: ast.AST, name: str, value: ast.expr | None = None) -> None:
-        """Record an assignment to a variable of the function that encloses `node`."""
+        """Record that the local variable `name` is assigned the expression `value` in the function
+        that encloses `node`.
+
+        `value` is None if the assigned expression is not known.
+        """
         self._values_assigned_to_locals.setdefault(self.enclosing_function(node), {}).setdefault(
             name, []
         ).append(value)
@@ -195,7 +199,9 @@ class ScriptAnalysis:
         )
 
     def defining_scope(self, name: ast.Name) -> ast.AST:
-        """Return the function in which a name is local, or the module for a global."""
+        """Return the AST node of the scope that defines the variable `name`: the innermost
+        enclosing function in which it is local, or else the module.
+        """
         *functions, module = self.enclosing_scopes(name)
         return next(
             (function for function in functions if name.id in self._local_names.get(function, ())),
@@ -280,9 +286,10 @@ class ScriptAnalysis:
         return None
 
     def _resolve_local(self, function: ast.AST, name: str) -> object:
-        """Return what the local variable `name` of the analysed `function` refers to. That is a
-        nested function's definition, or the enclosing class if `name` is "self". Return None for
-        anything else.
+        """Return the function or class that the local variable `name` refers to inside `function`.
+
+        Only two cases are resolved: the name of a nested function gives its definition, and "self"
+        gives the enclosing class. Return None for anything else.
         """
         if nested := self._nested_functions.get((function, name)):
             return nested
@@ -300,9 +307,11 @@ class ScriptAnalysis:
         return callee if isinstance(callee, FunctionNode) else None
 
     def _propagate_types(self, call: ast.Call) -> ast.AST | None:
-        """Propagate a call's API argument types to the parameters of the called function.
+        """Infer parameter types of a called function from the arguments of `call`.
 
-        Return that function if it gained a new parameter type, otherwise None.
+        If an argument is known to be a policy API object, such as a `Request`, its class is
+        recorded for the matching parameter. Return the called function if that added a type,
+        otherwise None.
         """
         positional = [
             (position, self.infer_api_class(item)) for position, item in enumerate(call.args)
@@ -369,8 +378,12 @@ def _is_periodic_job_decorator(decorator: ast.expr) -> bool:
 
 
 def _parameter_types_by_handler_name(function: FunctionNode, is_top_level: bool) -> dict[str, type]:
-    """Return the policy API classes of a function's parameters, as given by their positions in a
-    handler or by annotations.
+    """Return the policy API class of each parameter of `function` for which it is known, by
+    parameter name.
+
+    For a module-level function (`is_top_level`) with a handler's name, such as `on_request`, the
+    classes follow from the parameters' positions. The first parameter of an `@every` task is the
+    `Server`. For other functions, the type annotations are used.
     """
     arguments = [*function.args.posonlyargs, *function.args.args]
     if is_top_level and function.name in HANDLER_PARAMETER_TYPES:

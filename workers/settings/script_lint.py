@@ -69,10 +69,13 @@ def lint_script(
     config: Config | None = None,
     warnings: bool = False,
 ) -> list[str]:
-    """Lint a loaded routing script and return one "file:line: message" per finding.
+    """Lint a routing script and return one "file:line: message" per finding.
 
-    With `config`, also report features that the script uses but the configuration lacks. With
-    `warnings`, also report lint warnings.
+    Args:
+        code: The script's marshalled bytecode.
+        script: The script after it has been loaded.
+        config: If given, also report features that the script uses but this configuration lacks.
+        warnings: If True, report lint warnings in addition to errors.
     """
     analysis = ScriptAnalysis(script, path)
     errors = [
@@ -208,10 +211,11 @@ def _find_read_only_assignments(analysis: ScriptAnalysis) -> Iterator[LintError]
 
 
 def _property_with_setter(node: ast.Attribute) -> str:
-    """Return the first read-only policy API property in an attribute chain, such as "uri" in
-    `request.uri.user`. Only properties that a method such as `change_uri` can change count.
+    """Return the name of the read-only property that an assignment to `node` tries to change, such
+    as "uri" for `request.uri.user`.
 
-    Return "" if there is none.
+    Only properties that the policy can change with a method, such as `change_uri`, are considered.
+    Return "" if `node` contains none of them.
     """
     return next(
         (
@@ -312,7 +316,10 @@ def _is_server_or_request_object(analysis: ScriptAnalysis, node: ast.expr) -> bo
 
 
 def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set[ast.AST]) -> str:
-    """Return the name of the called function if it returns an awaitable, otherwise ""."""
+    """Return the name of the function that `call` calls if its result is awaitable, otherwise "".
+
+    `wrappers` are the script's non-async functions that are known to return an awaitable.
+    """
     function = call.func
     if isinstance(function, ast.Attribute) and _is_server_or_request_object(
         analysis, function.value
@@ -351,7 +358,11 @@ def _find_sync_function_returning_call(analysis: ScriptAnalysis, call: ast.Call)
 
 
 def _parent_may_evaluate_to_child(node: ast.AST, child: ast.AST) -> bool:
-    """Return True if the value of `child` can become the value of its parent `node`."""
+    """Return True if the expression `node` can evaluate to its subexpression `child`.
+
+    This is so for the branches of `a if c else b`, the last operand of `and` or `or`, and the value
+    of `:=`.
+    """
     if isinstance(node, ast.IfExp):
         return child is not node.test
     return isinstance(node, ast.NamedExpr) or (
@@ -360,7 +371,11 @@ def _parent_may_evaluate_to_child(node: ast.AST, child: ast.AST) -> bool:
 
 
 def _is_await_missing(analysis: ScriptAnalysis, node: ast.AST, await_optional: bool) -> bool:
-    """Return True if an awaitable is discarded, or used as if it were its result."""
+    """Return True if the awaitable that the expression `node` produces lacks an `await`.
+
+    That is the case if it is discarded, or used as if it were its result. With `await_optional`,
+    discarding it is allowed, as for `relay()`.
+    """
     parent = analysis.parent_node(node)
     while parent is not None and _parent_may_evaluate_to_child(parent, node):
         node, parent = parent, analysis.parent_node(parent)
@@ -377,7 +392,12 @@ def _is_await_missing(analysis: ScriptAnalysis, node: ast.AST, await_optional: b
 
 
 def _is_never_awaited(analysis: ScriptAnalysis, target: ast.Name, await_optional: bool) -> bool:
-    """Return True if an awaitable in a variable is unused, or used without being awaited."""
+    """Return True if the awaitable assigned to the variable `target` lacks an `await`.
+
+    That is the case if the variable is never read, or is used as if it held the result. With
+    `await_optional`, as for `relay()`, the variable may stay unread, and it may be read if the
+    function awaits something else after the assignment.
+    """
     function = analysis.enclosing_function(target)
     uses = analysis.variable_reads.get((analysis.defining_scope(target), target.id), [])
     if any(

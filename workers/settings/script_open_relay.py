@@ -1,11 +1,12 @@
 """Lint check for open relays: `relay()` calls that a forged in-dialog request can reach.
 
 A request is in-dialog as soon as its To header has a tag, which any sender can invent. This module
-follows the policy's control flow for such a request from an unauthenticated, unknown source.
-Where a condition cannot be evaluated, both branches are followed.
+follows the policy's control flow for such a request from an unauthenticated, unknown source. Where
+a condition cannot be evaluated, both branches are followed.
 
-Handlers registered by decorator never get such a request. There it follows an initial request from
-the same source, whose From and Request-URI are both foreign.
+Handlers registered by decorator never get a forged in-dialog request. For them, the check simulates
+an initial request from the same source instead, with a From header and a Request-URI outside the
+server's domains.
 """
 
 from __future__ import annotations

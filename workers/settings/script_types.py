@@ -33,7 +33,11 @@ _NO_DEFAULT: Final = Parameter.empty
 
 
 class ClassMember(NamedTuple):
-    """An attribute or method of a class: its result type (None if unknown) and signature."""
+    """What the linter knows about an attribute or method of a class.
+
+    `result_type` is the attribute's type or the method's return type, or None if it is unknown.
+    Only a method has a `signature`.
+    """
 
     result_type: type | None = None
     signature: Signature | None = None
@@ -87,7 +91,10 @@ def _imported_names(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
 def _parse_public_fields_from_pxd(
     text: str, owner: type, names: Mapping[str, str]
 ) -> dict[str, ClassMember]:
-    """Return the public attributes that a .pxd file declares for a class."""
+    """Return the public attributes of the class `owner`, as declared in `text`, a Cython .pxd file.
+
+    `names` maps each imported name to its module, for resolving the attributes' types.
+    """
     _, _, body = text.partition(f"cdef class {owner.__name__}")
     return {
         name.strip(): ClassMember(_find_class_by_name(kind, owner, names))
@@ -102,7 +109,15 @@ def _members_defined_in_class_body(
     names: Mapping[str, str],
     known_members: Mapping[str, ClassMember],
 ) -> Iterator[tuple[str, ClassMember]]:
-    """Yield the members defined in a class body, including attributes assigned to `self`."""
+    """Yield (name, member) for each method, property and attribute that a class body defines,
+    including attributes assigned to `self`.
+
+    Args:
+        definition: The syntax tree of the class `owner`.
+        names: The module from which the class's source file imports each name.
+        known_members: The members found so far, which supply the types of attributes assigned to
+            `self`.
+    """
     for node in ast.walk(definition):
         match node:
             case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
@@ -140,7 +155,15 @@ def _members_defined_in_class_body(
 def _resolve_annotation(
     node: ast.expr | None, owner: type, names: Mapping[str, str]
 ) -> tuple[type | None, bool]:
-    """Return an annotation's type, ignoring `| None`, and whether it is awaitable."""
+    """Return the class that a type annotation names, and whether the annotated value is awaitable.
+
+    `| None` is ignored, and for an awaitable the class is that of its result. The class is None if
+    it cannot be determined.
+
+    Args:
+        owner: The class in whose source code the annotation appears.
+        names: The module from which that source file imports each name.
+    """
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         node = ast.parse(node.value, mode="eval").body
     if isinstance(node, ast.BinOp):
@@ -157,7 +180,11 @@ def _resolve_annotation(
 
 
 def _find_class_by_name(name: str, owner: type, names: Mapping[str, str]) -> type | None:
-    """Resolve a class name in the module of `owner`. Return None if it is unknown."""
+    """Return the class that `name` refers to in the source file of the class `owner`, or None if it
+    is unknown.
+
+    `names` maps each name that the file imports to its module.
+    """
     if name in _BUILTIN_TYPES:
         return _BUILTIN_TYPES[name]
     module = names.get(name, owner.__module__)

@@ -118,9 +118,11 @@ def _check_match_statement(analysis: ScriptAnalysis, node: ast.Match) -> Iterato
 
 
 def _values_known_without_running(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
-    """Return the values that the linter can determine for an expression without running it. The
-    list has one value per element for a collection that cannot change, and otherwise just the
-    expression's own value.
+    """Return the values of the expression `node`, as far as they are known without running the
+    script.
+
+    A collection that cannot change gives a list of its elements. Any other expression gives a
+    one-element list. An unknown value is None.
     """
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
         return [analysis.static_value(element) for element in node.elts]
@@ -151,7 +153,12 @@ def _is_collection_never_modified(analysis: ScriptAnalysis, node: ast.expr) -> b
 
 
 def _are_all_of_opposite_string_type(values: list[object], kind: type) -> bool:
-    """Return True if `kind` is str and all values are bytes, or the other way round."""
+    """Return True if none of the values can equal a string of the type `kind` because str and bytes
+    are mixed.
+
+    That is the case if `kind` is str and all values are bytes, or if `kind` is bytes and all values
+    are str. An empty list gives False.
+    """
     return bool(values) and {type(value) for value in values} <= {*_STRING_TYPES} - {kind}
 
 

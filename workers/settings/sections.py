@@ -58,7 +58,11 @@ LazilyValidatedSection = Annotated[AnySection, _LazyValidation()]
 
 
 def _default_section(section: type[AnySection]) -> Any:
-    """Return a field whose default is the section's defaults, created without validation."""
+    """Declare an optional section of `Config` as a pydantic field.
+
+    If the file omits the section, all its settings get their default values, which are not
+    validated.
+    """
     return Field(default_factory=section.model_construct)
 
 
@@ -120,10 +124,10 @@ class Config(SettingsSection):
 
     @property
     def is_domain_part_of_user_identity(self) -> bool:
-        """True if equal usernames in different domains are different users.
+        """True if alice@a.example and alice@b.example are different users.
 
-        They are when authentication is enabled, unless `[auth] use_domain` is false. Without
-        authentication they are the same user, unless `use_domain` is explicitly set to true.
+        With authentication enabled, this is the value of `[auth] use_domain`. With authentication
+        disabled, it is True only if the configuration file explicitly sets `use_domain = true`.
         """
         return self.auth.use_domain and (
             self.auth.enabled or "use_domain" in self.auth.model_fields_set
@@ -157,10 +161,10 @@ class Config(SettingsSection):
         )
 
     def replicated_data_kinds(self, member: ClusterMembershipSettings) -> frozenset[str]:
-        """Return the kinds of data that the cluster `member` replicates, such as "location" and
-        "dialogs".
+        """Return the kinds of data that one cluster replicates, such as "location" and "dialogs".
 
-        These are the cluster's `contents` setting or, if that is omitted, all enabled features.
+        `member` is this node's configuration for that cluster. If it has no `contents` setting, the
+        default depends on which features are enabled.
         """
         if member.contents is not None:
             return frozenset(member.contents)

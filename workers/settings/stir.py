@@ -124,7 +124,11 @@ def stir_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]
 
 
 def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[tuple[str, str]]:
-    """Yield the name of each setting whose file cannot be used, with the reason."""
+    """Yield (setting name, reason) for each file in `[stir]` that is unreadable, too large or
+    invalid.
+
+    `paths` holds the configured files by setting name.
+    """
     from workers.settings import stir_files  # cryptography is optional, and slow to import
 
     try:

@@ -123,10 +123,12 @@ def _parse_pem_or_der_items(
 
 
 def _der_blocks(data: bytes, label: str, description: str) -> list[bytes]:
-    """Return the PEM blocks whose label ends in `label`, decoded; [data] if `data` is not PEM.
+    """Return the DER data of each PEM block whose label ends in `label`, such as "CERTIFICATE".
 
-    Text around the blocks, white space in them, and the file's encoding do not matter. A damaged
-    block is an error, because skipping it would silently drop an authority or a revocation.
+    Return `[data]` if `data` is not PEM. Text around the blocks, white space in them, and the
+    file's encoding do not matter. A damaged block raises ValueError, because skipping it would
+    silently drop an authority or a revocation. `description` is what error messages call such a
+    block.
     """
     try:
         text = decode_text_file(data)

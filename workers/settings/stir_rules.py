@@ -22,9 +22,13 @@ def apply_stir_settings(
     secret: bytes,
     start_lookup: Callable[[str], PendingResult] | None = None,
 ) -> None:
-    """Install, update or remove the STIR/SHAKEN feature of a worker.
+    """Set up STIR/SHAKEN signing and verification in a worker according to `[stir]`, or turn them
+    off if they are not configured.
 
-    `start_lookup` replaces the `lookups` process in policy tests.
+    Args:
+        secret: The key for deriving the `origid` of each signed call.
+        start_lookup: A function that starts the download of a certificate URL. Policy tests pass a
+            fake; by default, the server's HTTP client process does the download.
     """
     if settings.key is None and settings.authorities is None:
         worker.features[StirShaken] = None

@@ -60,7 +60,12 @@ class TrustStore:
         }
 
     def validate(self, data: bytes, now: float) -> CertificateResult:
-        """Validate a downloaded file: the signer's certificate, followed by its intermediates."""
+        """Validate a STIR/SHAKEN signer's certificate at the Unix time `now`.
+
+        `data` is the downloaded file: the certificate, followed by its intermediate certificates.
+        The result holds either the public key and service provider code, or the reason for the
+        failure.
+        """
         try:
             leaf, *intermediates = load_certificates(data)
         except ValueError as error:
@@ -123,7 +128,11 @@ def _public_key_of(leaf: x509.Certificate) -> str:
 
 
 def _service_provider_code(leaf: x509.Certificate) -> str:
-    """Return the service provider code, which must be the only entry of the TNAuthList."""
+    """Return the service provider code (SPC) from the TNAuthList extension (RFC 8226) of a
+    STIR/SHAKEN signer's certificate.
+
+    Raise `_CertificateRejected` unless the SPC is the only entry in that list.
+    """
     try:
         der = leaf.extensions.get_extension_for_oid(_TN_AUTH_LIST_OID).value.public_bytes()
     except x509.ExtensionNotFound:

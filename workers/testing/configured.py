@@ -73,7 +73,13 @@ def fake_worker_options(config: Config) -> dict[str, Any]:
 def apply_config(
     config: Config, fake_worker: FakeWorker, directory: Path, web: dict[str, tuple[int, bytes]]
 ) -> None:
-    """Apply the limits, script tables, push and media settings to a `FakeWorker`."""
+    """Apply the limits, script tables, STIR/SHAKEN, push and media settings to a `FakeWorker`.
+
+    Args:
+        directory: Where the files of the shared-memory tables are created.
+        web: The responses of the fake HTTP servers, by URL. If push is configured, a 200 response
+            for push notifications is added.
+    """
     worker = fake_worker.worker
     apply_worker_limits(config, worker)
     pipes = RateLimitTable.create(

@@ -88,11 +88,16 @@ class RecordingLog:
 
 
 class FakeWorker:
-    """A simulated node without sockets: `deliver` takes a datagram and returns what is sent.
+    """A simulated SIP worker without sockets, for tests.
 
-    The constructor's `names` argument maps host names to the addresses that DNS returns. `dialogs`
-    enables dialog tracking, and `cluster` supplies the cluster state. Additional keyword arguments
-    (`**rules`) are settings of the registrar.
+    Pass a datagram to `deliver`, which returns the messages that the proxy sends as a result.
+
+    Args:
+        directory: Where the files of the shared-memory tables are created.
+        names: The addresses that DNS returns for each host name.
+        dialogs: The `[dialog]` settings. If given, dialog tracking is enabled.
+        cluster: The cluster state that the worker sees, if it is part of a cluster.
+        **rules: Settings of the registrar.
     """
 
     def __init__(
@@ -151,9 +156,10 @@ class FakeWorker:
 
     @property
     def core(self) -> ProxyCore:
-        """The `ProxyCore` of the simulated worker that is currently running. The cores of earlier
-        workers are kept in `proxy_cores`, so that no cleanup code runs for them, just as in a
-        killed process.
+        """The `ProxyCore` of the current simulated worker.
+
+        `start_worker` replaces it to simulate a crash. Replaced cores stay referenced in
+        `proxy_cores`, so that their cleanup code never runs, just as in a killed process.
         """
         return self.proxy_cores[-1]
 
@@ -201,7 +207,9 @@ class FakeWorker:
         self.sync_clock()
 
     def _listeners_for(self, destination: Address) -> int:
-        """Return a bitmask of the listeners in the same /24 network as `destination`."""
+        """Return the listeners that are in the same /24 network as `destination`, as a bitmask in
+        which bit N stands for `listeners[N]`.
+        """
         network = destination.host.rpartition(b".")[0]
         indexed = enumerate(self.listeners)
         return sum(
@@ -211,7 +219,9 @@ class FakeWorker:
     def _create_dialog_tracker(
         self, settings: DialogSettings, worker: WorkerContext
     ) -> DialogTracker:
-        """Create a dialog tracker from `[dialog]` settings."""
+        """Create the `DialogTracker` for the simulated `worker`, configured by the `[dialog]`
+        section `settings`.
+        """
         profiles = DialogProfiles(self.profile_table, settings.profiles, settings.profiles_no_value)
         rules = build_dialog_rules(settings, node=self.node_id, timer_c=181)
         store = DialogStore(
@@ -231,8 +241,11 @@ class FakeWorker:
     def resolve(
         self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]
     ) -> None:
-        """Resolve a host from `names`, immediately or, with `is_dns_delayed`, in
-        `complete_dns_queries`.
+        """Simulate the DNS lookup of a next hop, and pass the result to `callback`.
+
+        The addresses come from the constructor's `names` argument. The result is delivered at once,
+        unless `is_dns_delayed` is set; the test must then call `complete_dns_queries`. An IP
+        address is never delayed.
         """
         literal_address = hop_address_if_ip_literal(NextHop(host, port, transport))
         if literal_address is not None:

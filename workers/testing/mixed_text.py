@@ -46,7 +46,12 @@ class BytesStrMixChecker:
         self._reported_lines_and_problems: set[tuple[int, str]] = set()
 
     def check_comparison(self, line: int, name: str, left: object, right: Any) -> object:
-        """Evaluate a comparison in the policy, and report it if it compares bytes with str."""
+        """Evaluate a comparison for the policy, and report it if it compares bytes with str.
+
+        Args:
+            line: The comparison's line number in the policy.
+            name: The operator's `ast` class name, such as "Eq" or "NotIn".
+        """
         operands = right if name.endswith("In") and isinstance(right, _CONTAINER_TYPES) else [right]
         kinds = {type(item) for item in operands} & {str, bytes}
         if type(left) in (str, bytes) and kinds and type(left) not in kinds:
@@ -62,7 +67,10 @@ class BytesStrMixChecker:
         return value
 
     def check_percent_formatting(self, line: int, left: Any, right: object) -> object:
-        """Return `left % right`, and report bytes that are formatted into a str."""
+        """Evaluate `left % right` for the policy, and report any bytes that it formats into a str.
+
+        `line` is the expression's line number in the policy.
+        """
         if isinstance(left, str) and "%r" not in left:
             for value in right if isinstance(right, tuple) else (right,):
                 self.check_formatted_value(line, value)
@@ -123,9 +131,11 @@ def _build_checker_call(
 
 
 def load_policy_with_bytes_str_checks(path: Path) -> tuple[RoutingScript, BytesStrMixChecker]:
-    """Load a policy for a test. A policy for the first version of the API, recognised by an
-    `on_request` function without a decorator, gets run-time checks that report where it mixes bytes
-    with str.
+    """Load a policy for a test, and return it with its `BytesStrMixChecker`.
+
+    If the policy has an `async def on_request` without a decorator (the first version of the policy
+    API), run-time checks are compiled in that report where it mixes bytes with str. Any other
+    policy is loaded unchanged.
     """
     compile_script(path)  # raises ConfigError for an unreadable file or a syntax error
     checker = BytesStrMixChecker(path)

@@ -108,7 +108,11 @@ class _FakeDatabase:
         self.connection.executescript(statements)
 
     def ask(self, kind: int, fields: FieldValues, pending: PendingResult, seconds: float) -> None:
-        """Record a policy's SQL query and complete the future `pending` with its result at once."""
+        """Run a policy's SQL query and complete the future `pending` with its result at once.
+
+        `kind` is the `QueryKind`, and `fields` holds the encoded statement and its values, which
+        are also recorded in `asked`. The timeout `seconds` is ignored.
+        """
         _, statement, values = decode_sql_query(fields)
         self.asked.append((statement, dict(values)))
         is_change, is_typed = (
@@ -125,8 +129,13 @@ class _FakeDatabase:
         is_typed: bool = False,
     ) -> StorageResult:
         """Execute an SQL statement on the in-memory database, and return a `StorageResult` as the
-        storage process would. If `changes` is True, the statement is a write, and the result is the
-        number of affected rows.
+        storage process would.
+
+        Args:
+            values: The values of the statement's named placeholders.
+            changes: True if the statement is a write. The result is then the number of affected
+                rows.
+            is_typed: True to encode each value in the result together with its type.
         """
         if self.away:
             return StorageResult(QueryStatus.UNAVAILABLE, [])
@@ -168,13 +177,20 @@ class FakeUsers:
         self.aliases: dict[str, str] = {}
 
     def ask(self, kind: bytes, fields: list[bytes | None], pending: PendingResult) -> None:
-        """Handle a subscriber or alias query by completing the future `pending` with the result at
+        """Run a subscriber or alias query and complete the future `pending` with its result at
         once.
+
+        `kind` says which of the two queries it is. `fields` starts with the username and the domain
+        to look up.
         """
         pending.finish(FakeQueryResult(0, self.rows(kind, fields)))
 
     def rows(self, kind: bytes, fields: list[bytes | None]) -> list[list[bytes | None]]:
-        """Return the rows that the database would have for a subscriber or alias query."""
+        """Return the rows that the database would return for a subscriber or alias query.
+
+        `kind` says which of the two queries it is. `fields` starts with the username and the domain
+        to look up.
+        """
         name, domain = ((field or b"").decode() for field in fields[:2])
         if kind == SUBSCRIBER_QUERY_KIND and name in self.passwords:
             return [[name.encode(), fields[1], self.passwords[name].encode(), None, None, None]]
@@ -187,7 +203,11 @@ class FakeUsers:
 def enable_authentication(
     fake_worker: FakeWorker, users: FakeUsers, config: Config, directory: Path
 ) -> None:
-    """Enable digest authentication in a `FakeWorker`, with the `[auth]` settings and `users`."""
+    """Enable digest authentication in a `FakeWorker`, using the `[auth]` settings of `config`.
+
+    `users` stands in for the subscriber database. The file of the user cache is created in
+    `directory`.
+    """
     # Test users have plaintext passwords.
     settings = config.auth.model_copy(update={"calculate_ha1": True})
     config = config.model_copy(update={"auth": settings})
@@ -367,7 +387,12 @@ class PolicyKit:
         self._sent_invites: list[tuple[Message, Address, int]] = []
 
     def _install_fakes(self, directory: Path, counters: Sequence[str] | None) -> None:
-        """Replace the web servers, the database, bans, counters and tables by fakes."""
+        """Give the policy fake HTTP servers, SQL database, source bans, custom counters and
+        key-value tables.
+
+        `directory` is where the tables' files are created. `counters` lists the allowed counter
+        names; None allows any name.
+        """
         worker = self.world.worker
         self.web = worker.features[HttpLookupClient] = FakeWebServers()
         self.database = _FakeDatabase()

@@ -39,7 +39,7 @@ class ProvisioningChangeActivator(CommandGroup):
 
     def apply_to_running_server(self, changes: ChangedRecords) -> None:
         """Apply committed provisioning changes and wait until every worker of this node uses them.
-        Raise ChangeNotAppliedError if that fails.
+        Raise ProvisioningChangeNotAppliedError if that fails.
         """
         try:
             if changes.table:
@@ -98,10 +98,12 @@ class ProvisioningChangeActivator(CommandGroup):
                 raise
 
     def _notify_peers(self, user: str, domain: str, is_removed: bool, table: str = "") -> None:
-        """Tell the other cluster nodes to drop a cached user or to reload `table`.
+        """Tell the other cluster nodes to drop a user from their caches or, if `table` is given, to
+        reload that table.
 
-        If the inbox of the clusterer process is full, retry for a few seconds and then raise
-        ChangeNotAppliedError.
+        `is_removed` says that the user was deleted rather than changed. If the local `clusterer`
+        process, which sends the notification, cannot accept it, retry for a few seconds and then
+        raise ProvisioningChangeNotAppliedError.
         """
         send = partial(
             invalidate_peer_credentials, self._process_context, user, domain, is_removed, table

@@ -163,7 +163,12 @@ class RequestHandler:
     def _store_and_apply_changes(
         self, write: WriteRequest, record_id: str = ""
     ) -> list[WriteResult]:
-        """Store the changes in every database, and wait until this node uses them."""
+        """Write a provisioning request to every database, and wait until the running server on this
+        node uses the new data.
+
+        Return one result per database that was written. `record_id` is the id from the request's
+        URL, if it has one.
+        """
         changes, results = ChangedRecords(), list[WriteResult]()
         try:
             self._store_in_all_databases(write, record_id, changes, results)
@@ -194,7 +199,13 @@ class RequestHandler:
         changes: ChangedRecords,
         results: list[WriteResult],
     ) -> None:
-        """Run one transaction per database, and append the result of each commit to `results`."""
+        """Execute a provisioning write on every database that is not a standby, in one transaction
+        each.
+
+        `changes` collects the changed records, and `results` gets one entry per committed
+        transaction. They are output arguments so that the caller still has them if a later database
+        fails.
+        """
         # A standby gets the changes from its primary.
         databases = [item for item in self._databases if not item.is_standby()]
         if not databases:

@@ -212,7 +212,11 @@ def commands_by_topic() -> dict[str, dict[str, Callable[..., Any]]]:
 
 
 def command_help(subject: str = "") -> dict[str, str]:
-    """Return the output of the `help` command. No running server is needed."""
+    """Return the output of the `help` command. No running server is needed.
+
+    `subject` is a command name, "statistics" to describe the statistics, or empty to describe all
+    commands.
+    """
     if subject == STATISTICS_HELP_TOPIC:
         return statistic_descriptions()
     methods = {
@@ -243,9 +247,10 @@ def command_help(subject: str = "") -> dict[str, str]:
 def _resolve_command(
     name: str, commands: dict[str, Callable[..., Any]]
 ) -> Callable[..., Any] | None:
-    """Look up a command by its traditional name (dlg_list) or OpenSIPS 4 name (dialog:list).
+    """Return the command with the given name, or None if there is no such command.
 
-    Return None if there is no such command.
+    Both spellings are accepted: `dlg_list`, as before OpenSIPS 4, and `dialog:list`, as in OpenSIPS
+    4.
     """
     by_opensips4_name = {_opensips4_name(command): command for command in commands}
     return commands.get(by_opensips4_name.get(name, name.rpartition(":")[2]))

@@ -68,7 +68,10 @@ class ClickToDialParty(NamedTuple):
     display_name: bytes  # caller name shown to this party
 
     def from_header_for_caller(self, caller: bytes) -> bytes:
-        """Return the From header value that this party sees in a call from the URI `caller`."""
+        """Return the From header value, without a tag, for the INVITE that is sent to this party.
+
+        It consists of the URI `caller` and this object's `display_name`.
+        """
         return b'"%b" <%b>' % (self.display_name, caller) if self.display_name else b"<%b>" % caller
 
 
@@ -188,10 +191,11 @@ class B2bCommands(DialogCommandBase):
         return session
 
     def _connected_parties(self, dialog: Dialog) -> list[B2bSessionParty]:
-        """Return the two parties that are connected in a call, the one on the older leg first.
+        """Return the two parties that are talking to each other in a call, or [] if the call is not
+        established.
 
-        They are the dialog's caller and callee or, in a bridged call, one party from each of the
-        two dialogs. Return [] if the call is not established.
+        Normally these are the dialog's caller and callee. If the dialog is bridged to a second
+        dialog, there is one party from each, and the party from the older dialog comes first.
         """
         record, bridge = dialog.record(), read_bridge(dialog.encoded_record)
         if bridge is None:
@@ -229,11 +233,12 @@ class B2bCommands(DialogCommandBase):
     def _start_transfer(
         self, replaced_party: CallEndpoint, target: bytes, media_uri: bytes
     ) -> None:
-        """Start a transfer that replaces the party `replaced_party` with a new call to the URI
-        `target`.
+        """Start a transfer that replaces `replaced_party` with a new call to the URI `target`.
 
-        The transfer is stored in the dialog record, and the worker that owns the call is notified
-        to carry it out. If the notification is lost, the timekeeper process repeats it.
+        If `media_uri` is not empty, the remaining party is connected to that media server while the
+        target rings. The transfer is only stored in the dialog record here, and the worker that
+        owns the call is notified to carry it out. A lost notification is repeated by `timekeeper`,
+        the process that watches call timeouts.
         """
         dialog, now = (
             self._require_dialog_tracker().get_dialog(replaced_party.dialog_key),
@@ -267,7 +272,8 @@ class B2bCommands(DialogCommandBase):
     ) -> None:
         """Start a click-to-dial call, which calls `first` and then connects it to `second`.
 
-        This only creates the dialog record and notifies a worker, which sends the INVITE.
+        This only creates the dialog record, with the dialog variables `variables`, and notifies a
+        worker, which sends the INVITE.
         """
         tokens = secrets.token_hex(8).encode(), secrets.token_hex(8).encode()
         renegotiate = self._process_context.config.dialog.renegotiate
@@ -292,11 +298,15 @@ def create_originated_call(
     tokens: tuple[bytes, bytes],
     renegotiate: bool = False,
 ) -> Dialog | None:
-    """Create the dialog record for a click-to-dial call, which a worker will then place.
+    """Create the dialog record for a click-to-dial call, in which a worker will call `first` and
+    connect it to `second`.
 
-    The worker calls `first` and connects it to `second`. `tokens` holds two random strings, one to
-    identify each of these calls. With `renegotiate`, the second party answers the first party's SDP
-    offer. Return None if there is no capacity for the call.
+    Return None if the dialog table is full or the variables do not fit into the record.
+
+    Args:
+        variables: The dialog variables to set.
+        tokens: Two random strings, which identify the call to `first` and the call to `second`.
+        renegotiate: If True, the SDP offer comes from `first`, and `second` answers it.
     """
     invite = _build_first_invite(first, second, tokens[0])
     dialog = tracker.create(parse(invite), b"", layout.FLAG_HAS_BRIDGE_STATE)
@@ -350,8 +360,10 @@ def parse_click_to_dial_party(parameter: str, value: str) -> ClickToDialParty:
 
 
 def _build_first_invite(first: ClickToDialParty, second: ClickToDialParty, token: bytes) -> bytes:
-    """Build the INVITE that starts a click-to-dial call. It goes to the party `first`, and its From
-    header has the URI of the party `second`.
+    """Build the INVITE that starts a click-to-dial call.
+
+    It goes to the party `first`, and its From header has the URI of the party `second`. `token` is
+    a random string from which the Call-ID, the From tag and the Via branch are made.
     """
     lines = [
         b"INVITE %b SIP/2.0" % first.uri,
@@ -405,7 +417,10 @@ def _format_session(parties: list[B2bSessionParty]) -> dict[str, Any]:
 def _format_session_party(
     index: int, party: B2bSessionParty, peer: B2bSessionParty
 ) -> dict[str, Any]:
-    """Format one party of a session for the output of `b2b_list`."""
+    """Format one party of a B2BUA session for the output of `b2b_list`.
+
+    `index` is the party's position in the session, and `peer` is the party that it is connected to.
+    """
     return {
         "index": index,
         "key": party.dialog_id,

@@ -134,10 +134,11 @@ class ClusterCommands(CommandGroup):
         return status
 
     def _send_to_clusterer(self, name: str, **arguments: Any) -> str:
-        """Send a command to the clusterer process and wait for its result.
+        """Run the command `name` in the `clusterer` process, which handles all communication with
+        other nodes.
 
-        The clusterer publishes the result with its status in shared memory. Return "OK" or raise
-        CommandError.
+        Wait for that process to publish the result in shared memory. Return "OK", or raise
+        CommandError if the command fails or times out.
         """
         self._read_status()
         request_id = time.time_ns()

@@ -77,7 +77,11 @@ class CommandGroup:
         }
 
     def _scan_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over all records of a shared table, updating the heartbeat between batches."""
+        """Yield (key, value) for every record of a shared-memory table.
+
+        The process's heartbeat is updated between batches, so that a long scan is not mistaken for
+        a hung process.
+        """
         for records in iter_batches(table.scan, RECORDS_PER_TABLE_SCAN_BATCH):
             yield from records
             self._process_context.heartbeat()
@@ -151,7 +155,11 @@ def _merge_surplus_params(params: list[Any], signature: inspect.Signature) -> li
 
 
 def convert_parameter(key: str, value: Any, annotation: Any) -> Any:
-    """Convert `value` to a parameter's annotated type, as the command line sends only text."""
+    """Convert the value of a command parameter to the type `annotation`.
+
+    This is needed because the command line sends only text. If the value is invalid, raise a
+    CommandError that names the parameter `key`.
+    """
     if isinstance(annotation, UnionType) and annotation not in _PARAMETER_PARSERS:
         if value is None:
             return None

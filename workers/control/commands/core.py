@@ -76,10 +76,11 @@ class CoreCommands(CommandGroup):
         }
 
     def _worker_state(self, worker_index: int) -> dict[str, Any]:
-        """Return a worker's generation and state for the output of `ps`.
+        """Return the `Generation` and `State` fields of a SIP worker for the output of `ps`.
 
-        For a draining worker, the number of calls still active is included. `worker_index` is
-        negative for a process that is not a worker, and the result is then empty.
+        The generation number distinguishes old workers from their replacements. A worker that is
+        finishing its calls before it exits (draining) also gets a `Calls` field. Return {} if
+        `worker_index` is negative, which means that the process is not a worker.
         """
         if worker_index < 0:
             return {}

@@ -78,7 +78,10 @@ def _format_dialog_with_context(record: DialogRecord) -> dict[str, Any]:
 
 
 def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any]]:
-    """Format the active subscriptions to one AoR, using the OpenSIPS field names."""
+    """Format the active subscriptions to one AoR, using the OpenSIPS field names.
+
+    `payload` is the AoR's encoded record from the subscription table. Return [] if it is corrupt.
+    """
     with suppress(CorruptRecord):
         return [
             {

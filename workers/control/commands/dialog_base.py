@@ -55,7 +55,8 @@ class DialogCommandBase(CommandGroup):
     def _iter_dialogs(self, include_ended: bool = False) -> Iterator[Dialog]:
         """Iterate over all dialogs that have not ended.
 
-        With `include_ended`, include those retained for `[dialog] delete_delay` (state 5).
+        With `include_ended`, also yield ended dialogs (state 5 in `dlg_list`) that stay in the
+        table until `[dialog] delete_delay` has passed.
         """
         tracker = self._require_dialog_tracker()
         for key, _ in self._scan_records(tracker.store.table):
@@ -66,8 +67,8 @@ class DialogCommandBase(CommandGroup):
                 yield dialog
 
     def _is_in_delete_delay(self, dialog: Dialog) -> bool:
-        """Return True if an ended dialog is still kept in the table because `delete_delay` has not
-        passed.
+        """Return True if an ended dialog must stay in the dialog table because `[dialog]
+        delete_delay` has not passed yet.
         """
         store = self._require_dialog_tracker().store
         return not is_dialog_removable(
@@ -98,9 +99,11 @@ class DialogCommandBase(CommandGroup):
     # -- Termination --------------------------------------------------------------------------
 
     def _terminate_dialog(self, dialog: Dialog, headers: bytes) -> None:
-        """End a call: mark its dialog record for termination and notify the worker that owns it.
+        """End a call by marking its dialog record for termination and notifying the worker that
+        owns it.
 
-        If the notification is lost, the timekeeper process repeats it.
+        `headers` are extra header lines for the BYE requests. A lost notification is repeated by
+        `timekeeper`, the process that watches call timeouts.
         """
         owner = dialog.record().owner_node
         if dialog.state in _EARLY_STATES and owner not in {0, self._process_context.config.node.id}:
@@ -116,10 +119,11 @@ class DialogCommandBase(CommandGroup):
         )
 
     def _terminate_via_owner(self, dialog: Dialog) -> None:
-        """Mark an early dialog for termination by the node that owns it.
+        """Request the cancellation of a ringing call that another cluster node handles.
 
-        The ownership is not changed, because only the node that holds the INVITE transaction can
-        cancel the call.
+        The dialog record is only marked for termination, and replication carries the mark to that
+        node. That node remains the dialog's owner, because only the node with the INVITE
+        transaction can cancel the call.
         """
         store = self._require_dialog_tracker().store
         for _ in range(MAX_WRITE_ATTEMPTS):

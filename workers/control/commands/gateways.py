@@ -569,8 +569,10 @@ class GatewayCommands(GatewayTableCommands):
         return gateway_quota(profiles, entry.name.encode(), int(time.time()))
 
     def _states_at_other_sites(self) -> dict[str, dict[str, str]]:
-        """Return whether each gateway is up or down as seen from the cluster's other sites (the
-        `[node] site` setting). The result is keyed by gateway name, then by site.
+        """Return the gateways' health as reported by the cluster's other sites, as {gateway: {site:
+        "up" or "down"}}.
+
+        A site is a group of nodes with the same `[node] site` setting.
         """
         local_site = self._process_context.config.node.site.encode()
         states: defaultdict[str, dict[str, str]] = defaultdict(dict)

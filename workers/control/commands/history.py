@@ -70,7 +70,8 @@ PHONE_STATE_ORDER: Final = (
 class HistoryCommands(CommandGroup):
     """Management commands that show the event history of phones and calls.
 
-    The history is written by the timekeeper process; these commands only read it.
+    These commands only read the history. Another of the server's processes, `timekeeper`, writes
+    it.
     """
 
     @command
@@ -234,8 +235,11 @@ def describe_history_event(
     search_term: bytes,
     formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER,
 ) -> str:
-    """Describe a history event in one English sentence, worded for the operator's `search_term`. If
-    a call failed because the callee was not registered, add since when, as found in `history`.
+    """Describe a history event in one English sentence.
+
+    The sentence is worded from the point of view of `search_term`, the phone, address or Call-ID
+    that the operator searched for. If a call failed because the callee was not registered, the time
+    at which the registration ended is looked up in `history` and appended.
     """
     offline_since = (
         _describe_offline_since(history, event)
@@ -246,9 +250,11 @@ def describe_history_event(
 
 
 def _describe_offline_since(history: History, call: HistoryEvent) -> str:
-    """Return text that says since when the callee of a failed call had been unregistered.
+    """Return the ending for the description of a call that failed because the callee was not
+    registered.
 
-    An example is " since 14:05", which is appended to the description of the call.
+    It is " since 14:05" if the history shows when the registration ended, ", and none was recently"
+    if the history has no earlier registration event for the callee, and otherwise "".
     """
 
     def occurred_ms(event: HistoryEvent) -> int:

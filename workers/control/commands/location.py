@@ -147,8 +147,8 @@ class LocationCommands(CommandGroup):
     def _aor_key(self, table_name: str, aor: str) -> bytes:
         """Convert an AoR entered by an operator to its key in the location table.
 
-        The AoR may be user@host, a URI, or a bare username, to which the first local domain is
-        added.
+        The AoR may be user@host, a URI, or a bare username, which gets the first local domain.
+        Raise CommandError if the AoR is invalid or `table_name` is not "location".
         """
         if table_name != _LOCATION_TABLE_NAME:
             raise CommandError(NOT_FOUND, "Table not found", "The only table is location.")
@@ -232,10 +232,10 @@ def _contact_uri(contact: str) -> bytes:
 
 
 def _binding_flags(flags: int, cflags: str) -> int:
-    """Convert the `flags` and `cflags` parameters of `ul_add` to a binding's flags field.
+    """Combine the `flags` and `cflags` parameters of `ul_add` into the flags field of a binding.
 
-    The operator's flags are stored in the bits above sipherd's own. The only supported cflag is
-    NAT.
+    `flags` holds user-defined bits, which are shifted above the bits that sipherd uses itself.
+    `cflags` is OpenSIPS' list of contact flag names, of which only the NAT flag is supported.
     """
     if not 0 <= flags <= _MAX_USER_FLAGS:
         raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {_MAX_USER_FLAGS}")

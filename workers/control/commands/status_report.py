@@ -1,6 +1,8 @@
-"""The OpenSIPS status_report commands (`sr_*`), used by the control panel's status page.
+"""The OpenSIPS status_report commands (`sr_*`), which the OpenSIPS Control Panel uses for its
+status page.
 
-Each group contains identifiers. A status above 0 means that the identifier is ready.
+They report on components, such as a gateway, which OpenSIPS calls identifiers. Components are
+arranged in groups, such as "gateways". A status above 0 means that the component is ready.
 """
 
 from __future__ import annotations
@@ -120,9 +122,11 @@ class StatusReportCommands(CommandGroup):
         ]
 
     def _component_statuses(self, status_group: str) -> list[StatusReportEntry]:
-        """Return the status of each component (OpenSIPS: identifier) in a group such as "gateways".
+        """Return the status of each component in a status group, such as each gateway in
+        "gateways".
 
-        The list is empty if the server does not use the feature that the group reports on.
+        The list is empty if the server does not use the feature that the group reports on. Raise
+        CommandError if the group is unknown.
         """
         if status_group not in self._status_function_by_group_name:
             raise CommandError(NOT_FOUND, "Group not found", "`sr_list_identifiers` lists them.")
