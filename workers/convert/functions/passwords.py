@@ -25,6 +25,7 @@ from workers.convert.output.code import (
     PythonExpression,
     as_str,
 )
+from workers.convert.output.layout import IfNode
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.script.tokens import parse_script_number
 from workers.convert.tables.mappings import SEVERITY_SECURITY
@@ -90,7 +91,8 @@ def _credential_column_by_avp(scope: TranslationScope) -> dict[str, str]:
     reads.
     """
     column_by_avp = {}
-    default = "rpid" if "rpid" in scope.script_text and not scope.is_kamailio else ""
+    reads_rpid = scope.script.uses_of("$avp(rpid)")
+    default = "rpid" if reads_rpid and not scope.is_kamailio else ""
     for item in (scope.modparam("auth_db.load_credentials") or default).split(";"):
         avp, _, column = (part.strip() for part in item.rpartition("="))
         avp = avp if avp.startswith("$") else f"$avp({avp or column})"
@@ -110,21 +112,28 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
         for name, default in (("password", "ha1"), ("user", "username"), ("domain", "domain"))
     )
     names = argument_text(scope, call, 1) or "subscriber", secret, user, domain
-    if (
-        names == ("subscriber", "password" if is_plain else "ha1", "username", "domain")
-        and not loaded
-    ):
+    # Kamailio takes the hash for a user name such as alice@example.com from a second column.
+    second = scope.modparam("auth_db.password_column_2") or "ha1b"
+    secrets = [second, secret] if scope.is_kamailio and not is_plain else [secret]
+    standard = "subscriber", "password" if is_plain else "ha1", "username", "domain"
+    if names == standard and second == "ha1b" and not loaded:
         return None
-    if not all(re.fullmatch(r"[\w.]+", item) for item in (*names, *loaded.values())):
+    if not all(re.fullmatch(r"[\w.]+", item) for item in (*names, second, *loaded.values())):
         reason = "the table and its columns must be plain names"
         return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
-    columns = ", ".join(f"{item} AS c{at}" for at, item in enumerate([secret, *loaded.values()]))
-    statement = f"SELECT {columns} FROM {names[0]} WHERE {user} = :user"
+    rest = "".join(f", {item} AS c{at}" for at, item in enumerate(loaded.values(), 1))
+    rest += f" FROM {names[0]} WHERE {user} = :user"
     values = {"user": 'credential(request, "user")'}
     if scope.is_modparam_enabled("auth_db.use_domain"):
-        statement += f" AND {domain} = :realm"
+        rest += f" AND {domain} = :realm"
         values["realm"] = realm_argument(scope, call).text
-    scope.emit_line(f"lookup_result = {build_python_await_for_sql(f'{statement} LIMIT 1', values)}")
+    for column in secrets:
+        query = build_python_await_for_sql(f"SELECT {column} AS c0{rest} LIMIT 1", values)
+        scope.emit_line(f"lookup_result = {query}")
+    if len(secrets) > 1:
+        *_, with_domain, without_domain = scope.emitted_nodes
+        has_domain = PythonExpression('credential(request, "domain")', STR_TYPE)
+        scope.emitted_nodes[-2:] = [IfNode(has_domain, [with_domain], [without_domain])]
     for at, avp in enumerate(loaded, 1):
         emit_push_sql_column_to_avp(scope, avp, at)
     return _build_password_code(
