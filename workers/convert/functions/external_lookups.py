@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from functools import cache
 from keyword import iskeyword
 from typing import Final
 
@@ -56,6 +55,7 @@ from workers.convert.script.grammar import (
 from workers.convert.tables.mappings import SEVERITY_RECORD_KEEPING, SEVERITY_SECURITY
 
 MAX_HTTP_RESPONSE_BYTES: Final = 65_536  # the limit of [lookups] answer_bytes
+_SQL_URL_PARAMETERS: Final = "avpops.db_url", "sqlops.db_url", "sqlops.sqlcon", "db_default_url"
 _SQL_READ_PATTERN: Final = re.compile(r"\s*(?:select|with)\b", re.I)
 _SQL_WRITE_PATTERN: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
 # In a statement under analysis, each variable is its number between these two characters.
@@ -100,11 +100,10 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     text = re.sub(r"(?i)^\s*truncate(?:\s+table)?\s+", "DELETE FROM ", text)
     is_read = bool(_SQL_READ_PATTERN.match(text))
     database_id = argument_text(scope, call, is_sqlops + 2) or "0"
+    urls = [url for name in _SQL_URL_PARAMETERS for url in scope.script.parameter_values(name)]
     try:
         # a db_url that names another database is reported where it is set
-        if database_id != "0" and not re.search(
-            rf'"{re.escape(database_id)} +\w+://', scope.script_text
-        ):
+        if database_id != "0" and not any(url.split()[:1] == [database_id] for url in urls):
             raise UnsafeStatementError("sipherd runs all statements on the [storage] databases")
         if not is_read and not _SQL_WRITE_PATTERN.match(text):
             raise UnsafeStatementError("it is not a literal SELECT, INSERT, UPDATE or DELETE")
@@ -112,7 +111,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
             raise UnsafeStatementError("the name of the result must be a constant")
         statement, values = _parameterize_sql(scope, text)
         statement = statement if call.name == "sql_xquery" else _alias_ambiguous_columns(statement)
-        if "postgres" in scope.script_text and _UNTYPED_SQL_PARAM_PATTERN.search(statement):
+        if any("postgres" in url for url in urls) and _UNTYPED_SQL_PARAM_PATTERN.search(statement):
             raise UnsafeStatementError("PostgreSQL needs CAST(:name AS text) in this function")
         (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
     except ValueError as error:
@@ -131,7 +130,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.emit_line(f"lookup_result = await {_build_python_call_for_sql(statement, values)}")
     if is_read:
         _emit_sql_result_assignments(scope, call, outputs)
-    elif is_sqlops and call.name == "sql_query" and f"({outputs}=>" in scope.script_text:
+    elif is_sqlops and call.name == "sql_query" and outputs and scope.script.reads("dbr"):
         scope.emit_line(f"request.values.pop({sql_result_key(outputs)}, None)")
     # without rows, sqlops succeeds and the other modules fail
     no_rows = f"({2 if is_sqlops else -2} if lookup_result.ok else -1)"
@@ -214,11 +213,9 @@ def _emit_sql_result_assignments(scope: TranslationScope, call: Call, outputs: s
         if outputs:
             scope.emit_line(f"request.values[{sql_result_key(outputs)}] = lookup_result")
     elif not targets:  # the AVPs are named by the number of their column
-        for number in re.findall(r"\$\(?avp\((?:i:)?([1-9]\d?)\)", scope.script_text):
-            targets += [
-                f"$avp({'i:' * scope.is_kamailio}{item})"
-                for item in range(len(targets) + 1, int(number) + 1)
-            ]
+        names = (avp.argument.removeprefix("i:") for avp in scope.script.reads("avp"))
+        last = max((int(name) for name in names if re.fullmatch(r"\d\d?", name)), default=0)
+        targets = [f"$avp({'i:' * scope.is_kamailio}{at + 1})" for at in range(last)]
     others = {}
     for at, target in enumerate(targets):
         if parse_variable(target).variable_class == "avp" and call.name != "sql_query_one":
@@ -323,7 +320,10 @@ def _unescape_quoted_variable(scope: TranslationScope, variable: str) -> str:
     is_undone = (
         is_own
         and not _SQL_ESCAPE_TRANSFORMATION.search(variable)
-        and _assigns_sql_escaped_value(scope.script_text)
+        and any(
+            "{s.escape.common}" in assignment.text
+            for assignment in scope.script.assignments(*SCRIPT_VARIABLE_CLASSES)
+        )
     )
     if is_undone:
         return re.sub(
@@ -333,12 +333,6 @@ def _unescape_quoted_variable(scope: TranslationScope, variable: str) -> str:
             count=1,
         )
     return plain
-
-
-@cache
-def _assigns_sql_escaped_value(script: str) -> bool:
-    """Return True if a script assigns a value escaped with `{s.escape.common}` to a variable."""
-    return bool(re.search(r"(?m)(?:^|[;{])\s*\$[^=;\"]*=[^;]*\{s\.escape\.common\}", script))
 
 
 def _translate_unquoted_variable(scope: TranslationScope, variable: str) -> str:
