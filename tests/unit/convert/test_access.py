@@ -126,3 +126,38 @@ def test_gateway_without_a_port_matches_although_its_host_has_another(tmp_path):
     members = {"a": {"uri": "sip:192.0.2.7:5080"}, "b": {"uri": "sip:192.0.2.7"}}
     kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": {"members": members}})
     assert "404 Listed" in call(kit, "sip:1@127.0.0.1", source="192.0.2.7:40000")
+
+
+PIKE = """#!KAMAILIO
+modparam("pike", "reqs_density_per_unit", 3)
+modparam("htable", "htable", "bans=>autoexpire=90")
+"""
+BAN = "if (!pike_check_req()) { $sht(bans=>$si) = 1; exit; }"
+
+
+def test_flood_check_that_only_bans_becomes_the_flood_guard(tmp_path):
+    flood = converted_settings(tmp_path, PIKE + ROUTE.format(BAN))["flood"]
+    assert (flood["reqs_density_per_unit"], flood["remove_latency"]) == (3, 90)
+    assert "flood" not in converted_settings(tmp_path, PIKE + ROUTE.format(f"if ($rU) {BAN}"))
+
+
+def test_flood_check_counts_only_the_requests_that_reach_it(tmp_path, monkeypatch):
+    lines = 'if ($rU == "1" && !pike_check_req()) { sl_send_reply(429, "Flood"); exit; }'
+    kit = converted_kit(tmp_path, PIKE + ROUTE.format(lines + 'sl_send_reply(404, "Passed");'))
+
+    def list_statuses(now, users):
+        monkeypatch.setattr("time.time", lambda: now)
+        return [int(call(kit, f"sip:{user}@192.0.2.50").split()[1]) for user in users]
+
+    assert list_statuses(1000, "2221121") == [404] * 6 + [429]
+    assert list_statuses(1002, "1") == [429]  # the previous interval still counts
+    assert list_statuses(1004, "1") == [404]
+
+
+@pytest.mark.parametrize(("user", "column"), [("alice", "ha1"), ("alice@example.com", "ha1b")])
+def test_own_subscriber_query_reads_ha1b_for_a_user_name_with_domain(tmp_path, user, column):
+    lines = 'if (!auth_check("$fd", "people", "0")) { auth_challenge("$fd", "1"); exit; }'
+    kit = converted_kit(tmp_path, DATABASE + ROUTE.format(lines))
+    credentials = f'Digest username="{user}", realm="example.com", nonce="1", response="0"'
+    call(kit, "sip:1@example.com", headers={"Proxy-Authorization": credentials})
+    assert f"SELECT {column} AS c0 FROM people" in str(kit.database.asked)

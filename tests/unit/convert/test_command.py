@@ -198,7 +198,7 @@ For you to decide: routing and message content
 
 Nothing to do:
 
-  changes only text that peers treat as opaque, or an internal key
+  no route calls a function of auth
       x.cfg:1  modparam("auth", "secret", "***")
   included a/more.cfg
       x.cfg:4  include_file "a/more.cfg"

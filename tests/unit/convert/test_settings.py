@@ -22,6 +22,9 @@ def modparam(name: str, value: object) -> str:
     return 'modparam("{}", "{}", {})\n'.format(*name.split("."), f'"{value}"')
 
 
+ACC_WITH_CDRS = 'loadmodule "acc.so"\n' + modparam("acc.cdr_enable", 1)
+
+
 def convert_settings(directory, text):
     """Return the converted settings of a script, and its lines to decide as one text."""
     result = convert_text(directory, text)
@@ -137,7 +140,11 @@ def test_setting_is_converted(tmp_path, head, setting, value):
             "(7)",
         ),
         (KAMAILIO + modparam("usrloc.db_mode", 3), "share the table location"),
-        (KAMAILIO + 'loadmodule "acc.so"\n' + modparam("acc.cdr_enable", 1), "from the answer"),
+        (KAMAILIO + ACC_WITH_CDRS + "route[A] { dlg_manage(); }", "from the answer"),
+        (modparam("rr.append_fromtag", 0) + 'route[A] { is_direction("upstream"); }', "downstream"),
+        (modparam("permissions.load_backends", 1) + "route[A] { allow_trusted(); }", "all tables"),
+        ('tls_certificate="a.pem"', "may require client certificates"),
+        (modparam("lcr.tag_avp", "$avp(tag)") + "route[A] { $rU = $avp(TAG); }", "not connect"),
         (modparam("dispatcher.table_name", "mine"), "create a view"),
         (modparam("uac.reg_contact_addr", "10.0.0.9:5060"), "registers 127.0.0.1:5060"),
         ('#!substdef "!HOST!$env(HOST)!g"', "-A HOST="),
@@ -356,3 +363,29 @@ def test_verified_tls_destinations_must_be_checked(tmp_path, transport, is_compl
     (tmp_path / "dispatcher.list").write_text(f"1 sip:192.0.2.50;transport={transport}\n")
     head = KAMAILIO + 'loadmodule "dispatcher.so"\n' + modparam("tls.verify_certificate", 1)
     assert ("NOT" not in convert_text(tmp_path, head + MAIN).summary) == is_complete
+
+
+@pytest.mark.parametrize(
+    ("head", "count"),
+    [
+        ('loadmodule "moon.so"\n' + modparam("moon.phase", 1) + modparam("moon.x_col", "y"), 1),
+        (modparam("dialplan.table_name", "plans"), 0),
+        (modparam("rr.append_fromtag", 0), 0),
+    ],
+)
+def test_parameter_of_reported_or_unused_module_is_no_decision(tmp_path, head, count):
+    assert len(list_decisions(convert_text(tmp_path, head + MAIN))) == count
+
+
+def test_unused_module_does_not_choose_the_database(tmp_path):
+    head = modparam("dialplan.db_url", "sqlite:///a.db") + 'loadmodule "domain.so"\n'
+    head += modparam("permissions.db_url", "sqlite:///b.db")
+    settings, decisions = convert_settings(tmp_path, head + "route { check_source_address(0); }")
+    assert [url.rpartition("/")[2] for url in settings["storage"]["urls"]] == ["b.db"]
+    assert "one database" not in decisions
+
+
+def test_address_and_domain_tables_are_required(tmp_path):
+    text = 'loadmodule "domain.so"\nroute { if (check_source_address(2)) exit; t_relay(); }'
+    settings, _ = convert_settings(tmp_path, text)
+    assert settings["storage"]["required_tables"] == ["address", "domain"]

@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from workers.convert.functions.passwords import password_argument, realm_argument
+from workers.convert.functions.shared_tables import declare_shared_table
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
     argument_text,
@@ -20,7 +21,6 @@ from workers.convert.language.assignments import (
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.idioms import find_unconverted_actions, is_called_conditionally
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.outcomes import Outcome, outcome_of_result
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
     ROUTING_PHASE_REQUEST,
@@ -51,8 +51,8 @@ IS_AUTHENTICATED_EXPRESSION: Final = PythonExpression(
     "user is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
 )
 MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
+_MAX_FLOOD_SAMPLING_SECONDS: Final = 60  # the limit of [flood] sampling_time_unit
 MAX_RATE_LIMIT_PIPES: Final = 65_536  # the limit of [ratelimit] capacity
-_ALIAS_WITHOUT_PORT_PATTERN: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
 _AUTHORIZED_BY: Final = "the last authentication was of the kind "  # the prefix of a fact
 _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE: Final = "test reply.source for the source of a response"
 
@@ -212,7 +212,9 @@ def _convert_local_domain_check(scope: TranslationScope, call: Call) -> PythonEx
     uri = uris.get({"uri": "$ru", "from_uri": "$fu", "to_uri": "$tu"}.get(text, text))
     if uri and scope.routing_phase != ROUTING_PHASE_REPLY:
         test = "request.is_for_us" if uri == "request.uri" else f"request.is_local({uri})"
-        if not _ALIAS_WITHOUT_PORT_PATTERN.search(scope.script_text):
+        aliases = scope.modparam("alias").split()
+        has_any_port = any(not re.search(r":\d", alias) for alias in aliases)
+        if not (has_any_port or scope.is_modparam_enabled("domain.register_myself")):
             return PythonExpression(test, BOOL_TYPE)
         return PythonExpression(
             f"{test} or request.is_local_domain({uri}.host)", BOOL_TYPE, OR_PRECEDENCE
@@ -238,7 +240,6 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     )
     if scope.is_kamailio and not re.fullmatch(r"[1-9]\d*", argument_code):
         argument_code = f"({argument_code}) or -1"  # group 0 would match every group
-    _report_deny_list(scope, call)
     output = scope.modparam("permissions.peer_tag_avp")
     if call.name.startswith("check_"):  # OpenSIPS' functions have an output and a pattern
         at = 4 if call.name == "check_address" else 1
@@ -256,13 +257,6 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     if output:
         return _emit_address_table_tag_lookup(scope, code, output)
     return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
-
-
-def _report_deny_list(scope: TranslationScope, call: Call) -> None:
-    """Report a table lookup that rejects the listed sources, because it fails open."""
-    if outcome_of_result(scope, call, True) is Outcome.REJECTS:
-        text = "a deny list here lets every source pass while sipherd cannot read its table"
-        scope.add_report_note(f"{text}, as after a start without the database", SEVERITY_SECURITY)
 
 
 def _emit_address_table_tag_lookup(
@@ -287,7 +281,6 @@ def _convert_get_source_group(scope: TranslationScope, call: Call) -> PythonExpr
         return reject_script_function_call(
             scope, call, _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE, SEVERITY_SECURITY
         )
-    _report_deny_list(scope, call)
     is_listed = PythonExpression(
         "request.source_group is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
     )
@@ -302,25 +295,23 @@ def _convert_get_source_group(scope: TranslationScope, call: Call) -> PythonExpr
 
 
 def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `pike_check_req()`, and the ban that the script stores in an htable."""
+    """Translate `pike_check_req()`. A check that does what sipherd's flood guard does becomes the
+    `[flood]` settings, which cost far less CPU time under a flood.
+    """
+    limit = scope.modparam("pike.reqs_density_per_unit") or "30"
+    unit = scope.modparam("pike.sampling_time_unit") or "2"
+    if scope.routing_phase == ROUTING_PHASE_REPLY or not re.fullmatch(
+        r"[1-9]\d{0,6} [1-9]\d*", f"{limit} {unit}"
+    ):
+        return reject_script_function_call(scope, call, "configure [flood]", SEVERITY_SECURITY)
+    seconds = _flood_ban_seconds(scope)
+    if not seconds or int(unit) > _MAX_FLOOD_SAMPLING_SECONDS or _is_statement_conditional(scope):
+        table = declare_shared_table(scope, "pike_hits", 2 * int(unit))
+        return PythonExpression(f"pike_check(request, {table}, {limit}, {unit})", BOOL_TYPE)
     scope.constants["[flood] enabled"] = "true"
-    statement, actions = scope.statement, []
-    if isinstance(statement, IfStatement):
-        is_negated = "!pike_check_req" in format_expression(statement.test)
-        flooding = statement.then_body if is_negated else statement.else_body
-        actions = [*find_unconverted_actions(flooding, scope.route_blocks)]
-    bans = {action: _ban_seconds(scope, action) for action in actions}
-    for action, seconds in bans.items():
-        if seconds:
-            scope.constants["[flood] remove_latency"] = str(seconds)
-        else:
-            scope.add_report_note(f"{action} does not run for a flooding source")
-    if not any(bans.values()):
-        text = "sipherd drops a flooding source's requests for 120 s: see [flood] remove_latency"
-        scope.add_report_note(text, SEVERITY_MINOR)
-    if _is_statement_conditional(scope):
-        text = "[flood] counts every source: list those that skip this check in [flood] trusted"
-        scope.add_report_note(text)
+    scope.constants["[flood] sampling_time_unit"] = unit
+    scope.constants["[flood] reqs_density_per_unit"] = limit
+    scope.constants["[flood] remove_latency"] = str(seconds)
     return scope.skip_statement(
         "[flood] drops the traffic of a flooding address before the policy runs"
     )
@@ -338,11 +329,18 @@ def _is_statement_conditional(scope: TranslationScope) -> bool:
     )
 
 
-def _ban_seconds(scope: TranslationScope, action: str) -> int:
-    """Return the ban duration in seconds if the script statement `action` bans the source address
-    with `$sht(table=>$si) = 1`; otherwise return 0.
+def _flood_ban_seconds(scope: TranslationScope) -> int:
+    """Return the ban duration if the script's only flood check is the current statement, and does
+    nothing but ban the source with `$sht(table=>$si) = 1`; otherwise return 0.
     """
-    ban = re.fullmatch(r"\$sht\((\w+)\s*=>\s*\$si\) = 1", action)
+    statement = scope.statement
+    if len(scope.script.calls("pike_check_req")) > 1 or not (
+        isinstance(statement, IfStatement)
+        and format_expression(statement.test) == "!pike_check_req()"
+    ):
+        return 0
+    actions = "; ".join(find_unconverted_actions(statement.then_body, scope.route_blocks))
+    ban = re.fullmatch(r"\$sht\((\w+)\s*=>\s*\$si\) = 1", actions)
     pattern = rf"(?m)^\s*{ban and ban[1]}\s*=>.*autoexpire\s*=\s*(\d+)"
     expiry = ban and re.search(pattern, scope.modparam("htable.htable"))
     return int(expiry[1]) if expiry and int(expiry[1]) <= MAX_BAN_SECONDS else 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 import urllib.parse
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,15 @@ def is_myself(request: sipherd.Request, text: str) -> bool:
         return request.is_local_host(text) or request.is_local(uri)
     except ValueError:
         return False
+
+
+def pike_check(request: sipherd.Request, hits: Any, limit: int, seconds: int) -> bool:
+    """Implement `pike_check_req()`: count the request in the table `hits`, and return False if its
+    source has sent `limit` requests in this or the previous interval of `seconds`.
+    """
+    host, interval = request.source.host, int(time.time() // seconds)
+    current = hits.increment(f"{host} {interval}")
+    return bool(max(current, hits.get(f"{host} {interval - 1}") or 0) < limit)
 
 
 def auth_error(request: sipherd.Request) -> int:

@@ -23,6 +23,7 @@ from workers.convert.output.report import (
     ReportCollector,
 )
 from workers.convert.script.grammar import GlobalSetting
+from workers.convert.script.index import ScriptIndex
 from workers.convert.script.reading import normalize_bool_or_hex_setting
 from workers.convert.settings.converters import (
     SETTING_CONVERTER_BY_CONVERSION_KIND,
@@ -31,6 +32,7 @@ from workers.convert.settings.converters import (
 from workers.convert.settings.listeners import apply_listener_defaults
 from workers.convert.tables.mappings import SEVERITY_ROUTING
 from workers.convert.tables.settings import (
+    FUNCTIONS_BY_PASSIVE_MODULE,
     KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS,
     SCRIPT_FEATURES_NEEDED_BY_SETTINGS,
     find_setting_conversion_rule,
@@ -50,6 +52,8 @@ class SettingValue(NamedTuple):
 class SettingsBuilder:
     """Converts a script's global settings into the sections of sipherd.toml."""
 
+    script: ScriptIndex
+
     def __init__(
         self,
         report: ReportCollector,
@@ -66,9 +70,9 @@ class SettingsBuilder:
         self.script_directory = script_directory
         self.is_kamailio = is_kamailio
         self.route_blocks_source = ""
-        self.words_in_route_blocks: set[str] = (
-            set()
-        )  # in the routes, also as `name()` without arguments
+        # function names, also as `name()` if called without arguments, and `myself`
+        self._used_words: set[str] = set()
+        self._reason_against_review = ""  # why the current setting is no line to decide
         self.parsed_script_settings: list[
             tuple[GlobalSetting, str, str]
         ] = []  # each setting's line, name and value
@@ -94,11 +98,7 @@ class SettingsBuilder:
 
     def convert_global_settings(self, settings: list[GlobalSetting], routes_text: str) -> None:
         """Convert core settings, modules and their parameters, and report each line's result."""
-        self.route_blocks_source = re.sub(
-            r"(?<=avp\()\w+|(?<=flag\()[\s\"]*\w+\"?",
-            lambda match: self.resolve_defines(match[0]),
-            routes_text,
-        )
+        self.route_blocks_source = routes_text
         self.parsed_script_settings = [
             (setting, name, normalize_bool_or_hex_setting(value))
             for setting in settings
@@ -108,8 +108,9 @@ class SettingsBuilder:
         self.listeners = self.get_all_script_setting_values(
             "listen"
         ) + self.get_all_script_setting_values("socket")
-        self.words_in_route_blocks = {*re.findall(r"\w+", routes_text)}
-        self.words_in_route_blocks.update(re.findall(r"\w+\(\)", routes_text.replace('""', "")))
+        self._used_words = {*re.findall("myself", routes_text)}
+        for call in self.script.calls_matching(".*"):
+            self._used_words |= {call.name, call.name + "()" * (not any(call.arguments))}
         for name, value in self.script_setting_values.items():
             is_list = name in ("alias", "htable.htable") or name.endswith(("varset", "shvset"))
             self.constants_for_route_translation[f"modparam {name}"] = (
@@ -121,9 +122,14 @@ class SettingsBuilder:
         ):
             self.constants_for_route_translation[SCRIPT_PROPERTY_USES_DISPATCHER_FILE] = ""
         # Other settings depend on the listeners, and tls.cfg overrides the parameters of `tls`.
+        # An unused module must not choose the database.
         first = ("listen", "socket", "alias", "websocket.so")
         rows = sorted(
-            self.parsed_script_settings, key=lambda row: row[1] in ("websocket.so", "tls.config")
+            self.parsed_script_settings,
+            key=lambda row: (
+                row[1] in ("websocket.so", "tls.config")
+                or bool(self._find_reason_against_review(row[1]))
+            ),
         )
         for self.current_script_setting, name, value in (row for row in rows if row[1] in first):
             self.convert_setting(name, value)
@@ -131,7 +137,24 @@ class SettingsBuilder:
         for self.current_script_setting, name, value in (
             row for row in rows if row[1] not in first
         ):
+            self._reason_against_review = self._find_reason_against_review(name)
             self.convert_setting(name, value)
+
+    def _find_reason_against_review(self, name: str) -> str:
+        """Return why a module parameter needs no decision of its own; "" if it may need one."""
+        module, _, parameter = name.partition(".")
+        functions = FUNCTIONS_BY_PASSIVE_MODULE.get(module)
+        if functions and not self._uses_any(functions):
+            return f"no route calls a function of {module}"
+        loading = f"{module}.so"
+        is_reported = (
+            find_setting_conversion_rule(loading, "").conversion_mode == "missing"
+            and loading in self.script_setting_values
+            and not self._unmet_precondition(loading)
+        )
+        if is_reported and parameter not in ("", "so"):
+            return f"belongs to the decision on the line that loads {module}"
+        return ""
 
     def _add_default_values(self) -> None:
         """Add the original server's defaults for the module parameters that the script does not
@@ -162,15 +185,20 @@ class SettingsBuilder:
         """Return "" if the setting `name` has an effect in this script. Otherwise return a list of
         functions or settings, one of which the script would have to use for it to have an effect.
         """
+        keys = name, f"{name}={self.script_setting_values.get(name)}"
         for settings, words in SCRIPT_FEATURES_NEEDED_BY_SETTINGS.items():
-            if any(fnmatch.fnmatchcase(name, pattern) for pattern in settings.split()):
-                values = [f"{key}={value}" for key, value in self.script_setting_values.items()]
-                is_met = any(
-                    fnmatch.filter(values if "=" in word else self.words_in_route_blocks, word)
-                    for word in words.split()
-                )
-                return "" if is_met else ", ".join(words.split())
+            is_concerned = any(fnmatch.filter(keys, pattern) for pattern in settings.split())
+            if is_concerned and not self._uses_any(words):
+                return ", ".join(words.split())
         return ""
+
+    def _uses_any(self, patterns: str) -> bool:
+        """Return True if one of the patterns matches a called function, or a `setting=value`."""
+        values = [f"{key}={value}" for key, value in self.script_setting_values.items()]
+        return any(
+            fnmatch.filter(values if "=" in pattern else self._used_words, pattern)
+            for pattern in patterns.split()
+        )
 
     def _parse_script_setting_line(self, setting: GlobalSetting) -> list[tuple[str, str]]:
         """Return (name, value) for each setting on one line of the script. Names have the form used
@@ -225,8 +253,8 @@ class SettingsBuilder:
             SETTING_CONVERTER_BY_CONVERSION_KIND[mode](self, name, value)
 
     def _is_flag_set(self, flag: str) -> bool:
-        pattern = rf"\bsetflag(?:\(\$|\s|\({re.escape(flag)}\b)"
-        return bool(re.search(pattern, self.route_blocks_source))
+        arguments = (call.constant() for call in self.script.calls("setflag"))
+        return any(text is None or self.resolve_defines(text) == flag for text in arguments)
 
     def _report_setting_conversion_result(
         self, verdict: str, text: str, severity: str = SEVERITY_ROUTING
@@ -240,7 +268,10 @@ class SettingsBuilder:
 
     def report_setting_needs_review(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Note in the conversion report that the current script setting needs manual review."""
-        self._report_setting_conversion_result(VERDICT_NEEDS_DECISION, text, severity)
+        if self._reason_against_review:
+            self.report_setting_has_no_effect(self._reason_against_review)
+        else:
+            self._report_setting_conversion_result(VERDICT_NEEDS_DECISION, text, severity)
 
     def set_setting(self, setting: str, value: TomlValue, note: str = "") -> None:
         """Set a setting such as "[routing] script", optionally with a trailing comment."""

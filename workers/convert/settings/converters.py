@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from workers.convert.language.scope import SCRIPT_PROPERTY_EXTRA_CDR_FIELDS
 from workers.convert.script.reading import read_script_text
 from workers.convert.script.tokens import parse_script_number
+from workers.convert.script.variable_syntax import ParsedVariable
 from workers.convert.settings import listeners, tls
 from workers.convert.settings.listeners import LOOPBACK_ADDRESS, is_unicast_ip
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORD_KEEPING, split_words
@@ -27,9 +28,6 @@ _STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $ci")
 # Variables that have the same value when a request is relayed as when it is accounted.
 _VARIABLE_UNCHANGED_AFTER_RELAY_PATTERN: Final = re.compile(
     r"\$(?:[ft][Uudn]|ft|[ro][Uud]|s[ip]|ci|ua|a[uUrdi]|Au|pr|proto|R[ip]|hdr\([\w-]+\))"
-)
-_XLOG_STATEMENT_PATTERN: Final = re.compile(
-    r'\bx(?:log|info|dbg|err|warn|notice)\w*\s*\((?:"(?:\\.|[^"\\])*"|[\w\s,])*\)'
 )
 # early versions of Kamailio took a timer up to this value for seconds
 MAX_TM_TIMER_READ_AS_SECONDS: Final = 120
@@ -279,14 +277,24 @@ def _check_column_name(builder: SettingsBuilder, name: str, value: str) -> None:
 
 
 def _report_module_variable(builder: SettingsBuilder, name: str, value: str) -> None:
-    """Report a parameter that names a script variable, if the routes use that variable."""
-    variable = re.escape(re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value))
-    use = re.compile(rf"(?:av[piu]|var)\((?:[si]:)?{variable}\b")
+    """Report a parameter that names a script variable, if the script uses that variable."""
+    wanted = re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value).lower()  # Kamailio ignores case
+    script, classes = builder.script, ("avp", "xavp", "xavi", "xavu", "var")
+
+    def is_among(variables: Iterable[ParsedVariable]) -> bool:
+        names = (builder.resolve_defines(each.argument).lower() for each in variables)
+        return any(re.match(rf"(?:[si]:)?{re.escape(wanted)}\b", name) for name in names)
+
     text = f"{name}: the policy does not connect {value} to the module"
-    is_set_by_module = re.match(r"\$(?!\(?(?:x?avp|var)\()", value)
-    if is_set_by_module or use.search(_XLOG_STATEMENT_PATTERN.sub("", builder.route_blocks_source)):
+    loaded = builder.script_setting_values.get("auth_db.load_credentials", "")
+    if (
+        re.match(r"\$(?!\(?(?:x?avp|var)\()", value)  # such as $fU, which needs no assignment
+        or wanted in re.findall(r"\w+", loaded.lower())
+        or is_among(each.variable for each in script.assignments(*classes))
+        or is_among(script.reads(*classes, with_logs=False))
+    ):
         builder.report_setting_needs_review(text)
-    elif use.search(builder.route_blocks_source):
+    elif is_among(script.reads(*classes)):
         builder.report_setting_needs_review(text, SEVERITY_MINOR)
     else:
         builder.report_setting_has_no_effect("no route uses this variable")

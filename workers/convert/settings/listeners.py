@@ -6,6 +6,8 @@ import ipaddress
 import re
 from typing import TYPE_CHECKING, Final
 
+from workers.convert.language.idioms import walk_statements
+from workers.convert.script.grammar import format_expression
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
     SEVERITY_ROUTING,
@@ -196,24 +198,32 @@ def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str)
     """Convert the Kamailio TCP and TLS listeners that accept WebSocket into WS and WSS listeners,
     because sipherd cannot serve both protocols on one port.
 
-    The WebSocket ports are taken from the `$Rp != PORT` tests in the `xhttp:request` route.
+    The WebSocket ports are taken from the `$Rp != PORT` tests in the route with the handshake.
     Without such a test, the listeners are converted only if they all have the same port.
     """
-    route = re.search(r"(?s)xhttp:request.*?ws_handle_handshake", builder.route_blocks_source)
-    tests = re.findall(r"\$Rp\s*!=\s*(\S+?)(?=[\s)&])", route[0] if route else "")
+    route = next((call.route for call in builder.script.calls("ws_handle_handshake")), None)
+    statements = walk_statements(route.body if route else [], {})
+    conditions = (format_expression(each.test) for each in statements if hasattr(each, "test"))
+    tests = re.findall(r'\$Rp != "?(\w+)', " ".join(conditions).partition("ws_handle_handshake")[0])
     ports = {builder.resolve_defines(port) for port in tests}
     port_by_listener = {
         (transport, address): address.partition("=")[0].rpartition(":")[2]
         for transport in ("tcp", "tls")
         for address in builder.get_list_setting("listen", transport)
     }
-    if not ports and route and len({*port_by_listener.values()}) == 1:
+    if (
+        not ports
+        and route
+        and route.name == "xhttp:request"
+        and len({*port_by_listener.values()}) == 1
+    ):
         ports = {*port_by_listener.values()}
     moved = [listener for listener, port in port_by_listener.items() if port in ports]
     for transport, address in moved:
         builder.get_list_setting("listen", transport).remove(address)
         builder.append_to_list_setting("listen", "ws" if transport == "tcp" else "wss", address)
     if moved:
+        ports &= {*port_by_listener.values()}
         text = f"port {' and '.join(sorted(ports))} now accepts only WebSocket, and no plain SIP"
         is_sip_port = bool(ports & {"5060", "5061"})
         builder.report_setting_needs_review(

@@ -22,6 +22,7 @@ _DISPATCHER_FLAG_INACTIVE, _DISPATCHER_FLAG_DISABLED, _DISPATCHER_FLAG_PROBING =
 _COMPATIBILITY_SETTINGS: Final = {
     '[registrar] short_expires = "raise"': "",
     "[registrar] expires_jitter = 0.0": "",
+    "[registrar] any_domain = true": r"\.save\(",
     "[nat] ping = 0": r"\.(?:save|add_path)\(",
     "[auth] cache_ttl = 1": r"\.(?:authorize|challenge)\(",
     "[auth] negative_ttl = 1": r"\.authorize\(",
@@ -47,6 +48,13 @@ def add_required_settings(
         builder.gateway_sets["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
     _add_dispatcher_list_sets(builder, policy, notes)
     _add_sqlite_if_only_redis(builder)
+    for table, is_used in (
+        ("address", re.search(r"\.(?:check_source_address\(|source_group)", policy)),
+        ("domain", builder.script.loads("domain")),
+    ):
+        if is_used:
+            note = "the original does not start without them"
+            builder.append_to_list_setting("storage", "required_tables", table, note)
     uses = {
         "auth": r"\.(?:authorize|challenge)\(",
         "lookups": r"\.http_(?:get|post)\(",
@@ -86,7 +94,7 @@ def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
     """
     needs_dialog = r'anchor_media|b2bua\(|hide_topology|_profile\(|"load_balancer|"route_params"'
     is_needed = builder.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
-    is_tested = builder.words_in_route_blocks & {"is_known_dlg", "match_dialog", "validate_dialog"}
+    is_tested = builder.script.calls("is_known_dlg", "match_dialog", "validate_dialog")
     if is_tested and not is_needed:
         note = "the script decides which calls are tracked"
         builder.set_setting("[dialog] automatic", False, note)

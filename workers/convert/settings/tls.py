@@ -12,6 +12,10 @@ from workers.convert.tables.mappings import SEVERITY_SECURITY
 if TYPE_CHECKING:
     from workers.convert.settings.builder import SettingsBuilder
 
+_HINT_FOR_CLIENT_CERTIFICATES = (
+    "check request.certificate_names in the policy, and set [tls] client_ca"
+)
+
 
 def convert_certificate(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert a Kamailio or OpenSIPS parameter that names a certificate, key or CA file to the
@@ -19,6 +23,10 @@ def convert_certificate(builder: SettingsBuilder, name: str, value: str) -> None
     ask the user to decide in the conversion report.
     """
     path, key = _split_domain(value)[1], builder.current_toml_setting_name.split()[1]
+    switches = "tls_verify_client", "tls_require_client_certificate", "tls_require_certificate"
+    if name == "tls_certificate" and "0" not in map(builder.script_setting_values.get, switches):
+        text = f"OpenSIPS 1.x may require client certificates: {_HINT_FOR_CLIENT_CERTIFICATES}"
+        builder.report_setting_needs_review(text, SEVERITY_SECURITY)
     if not (file := builder.find_file(path)):
         builder.report_setting_needs_review(f"{path} was not found: set it in [tls]")
     elif builder.get_setting("tls", key) in (None, str(file)):
@@ -46,6 +54,8 @@ def convert_tls_cfg(builder: SettingsBuilder, name: str, value: str) -> None:
         builder.report_setting_needs_review(f"{Path(value).name} was not found: set [tls] yourself")
         return
     sections = re.findall(r"(?ms)^\s*\[\s*(.*?)\s*\](.*?)(?=^\s*\[|\Z)", read_script_text(path))
+    if not any(title.lower().startswith(("s", "c")) for title, _ in sections):
+        builder.report_setting_needs_review(f"{path.name} has no TLS domains: set [tls] yourself")
     verifies = {"default": False}
     # The first certificate becomes the default one.
     sections.sort(key=lambda item: (item[0][:1].lower() != "s", not item[0].endswith("default")))
@@ -69,10 +79,9 @@ def convert_tls_domains(builder: SettingsBuilder, name: str, value: str) -> None
     )
     for domain in _list_domains(builder, "server") or [""]:
         if "0" not in (verify.get(domain), require.get(domain)):
-            text = "check request.certificate_names in the policy, and set [tls] client_ca"
             prefix = f"[{domain}] " * bool(domain)
             builder.report_setting_needs_review(
-                f"{prefix}tls_mgm.require_cert: {text}", SEVERITY_SECURITY
+                f"{prefix}tls_mgm.require_cert: {_HINT_FOR_CLIENT_CERTIFICATES}", SEVERITY_SECURITY
             )
     verifies = {verify.get(domain) != "0" for domain in _list_domains(builder, "client") or [""]}
     _set_server_verification(builder, "tls_mgm.verify_cert", verifies)

@@ -37,8 +37,8 @@ await request.check_trusted() | check_address safety
 request.source_group | source_group safety
     allow_source_address_group
     get_source_group (*)
-[flood] drops the traffic of a flooding address before the policy runs | flood_check
-    pike_check_req
+[flood], or a counter per source in the policy | flood_check
+    pike_check_req $rc
 request.rate_limit(name, limit) | rate_limit
     rl_check (*, *, taildrop|red)
     pl_check (*, taildrop|red, *)

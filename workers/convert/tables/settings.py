@@ -140,10 +140,6 @@ SETTING_TABLE_TEXT: Final = """
     dispatcher.list_file
 [gateways.NAME] probe | together
     dispatcher.ds_ping_interval load_balancer.probing_interval drouting.probing_interval
-[flood] sampling_time_unit | number
-    pike.sampling_time_unit
-[flood] reqs_density_per_unit | number
-    pike.reqs_density_per_unit
 [ratelimit] timer_interval | number
     ratelimit.timer_interval pipelimit.timer_interval
 [ratelimit] limit_per_interval | boolean
@@ -193,7 +189,8 @@ routing.py | policy
     dispatcher.dst_avp dispatcher.cnt_avp dispatcher.grp_avp max_while_loops auth.use_domain
     registrar.method_filtering registrar.case_sensitive alias_db.use_domain cfgutils.shvset
     auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain dialog.ka_timer
-    dialog.ka_interval=0
+    dialog.ka_interval=0 pike.sampling_time_unit pike.reqs_density_per_unit
+    auth_db.password_column_2
 sipherd does the same | nothing
     dns_use_search_list=1 check_via=0 enable_sctp=0 disable_sctp=1 sip_warning=0 server_signature=0
     usrloc.cluster_mode=none tcp_accept_no_cl=0 dns=0 rev_dns=0 mhomed=1 auto_bind_ipv6=0
@@ -217,21 +214,22 @@ sipherd does the same | nothing
     siptrace.hep_version=3 siptrace.duplicate_with_hep=1 acc.cdr_start_on_confirmed=1
     dispatcher.xavp_*_mode=0 acc.detect_direction=0 drouting.use_domain=1 path.use_received=0
     ratelimit.default_algorithm=TAILDROP http_client.verify_peer=1 http_client.verify_host=2
-    rest_client.ssl_verifypeer=1 rest_client.ssl_verifyhost=1
+    rest_client.ssl_verifypeer=1 rest_client.ssl_verifyhost=1 permissions.load_backends=3
 this is the default, which the conversion assumes | nothing
     cfgengine=native cfgengine=default nathelper.nat_addr_mode=1 uac.reg_active=1 phone2tel=1
     http_client.httpredirect=0 tm.unmatched_cancel=0 usrloc.expires_type=0 auth.one_time_nonce=0
-    auth_db.password_column_2=ha1b domain.domain_attrs_table=domain_attrs drouting.force_dns=1
+    domain.domain_attrs_table=domain_attrs drouting.force_dns=1
     registrar.path_use_received=0 tls.tls_disable_compression=1 tls.renegotiation=0
+    usrloc.db_update_as_insert=0 usrloc.handle_lost_tcp=0 permissions.load_backends=65535
 the routing logic is in a KEMI script, which is not converted | missing safety
     cfgengine
 tunes the old server's processes, memory, caches or database access | nothing
     fork=1 mpath loadpath rundir run_dir workdir wdir disable_core_dump maxbuffer socket_workers
     open_files_limit tcp_children tcp_workers timer_workers async_workers auto_scaling_profile
     tcp_async tcp_poll_method tcp_rd_buf_size tls_max_connections use_dns_cache dns_cache_init
-    dns_retr_no dns_retr_time pv_buffer_* shm_* mlock_pages tcp_*wq_max tls.*_wq_max tm.wt_timer
+    pv_buffer_* pkg_mem* shm_* mlock_pages tcp_*wq_max tls.*_wq_max tm.wt_timer
     tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode=1 sqlops.sqlres
-    permissions.db_mode permissions.load_backends avpops.buf_size cfgutils.lock_*_size *.*hash_size
+    permissions.db_mode avpops.buf_size cfgutils.lock_*_size *.*hash_size
     *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem* *.version_table
     *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
     cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
@@ -269,17 +267,25 @@ sipherd runs as the user that starts it, such as the one in its systemd unit | m
 sipherd adds no Server or User-Agent header | missing comfort
     server_header user_agent_header server_signature
 changes only text that peers treat as opaque, or an internal key | nothing
-    rr.enable_full_lr dialog.rr_param auth.secret tm.auto_inv_100_reason nat*.*_from uac.rr_*_param
+    rr.enable_full_lr dialog.rr_param tm.auto_inv_100_reason nat*.*_from uac.rr_*_param
     rr.append_fromtag uac.restore_passwd topoh.mask_key topoh.mask_ip topoh.?param_* topoh.*_prefix
-    topoh.*_checks topos.sanity_checks topology_hiding.th_*_passwd topology_hiding.th_*_encode_* dns
-    rev_dns tm.syn_branch
+    topoh.*_checks topos.sanity_checks topology_hiding.th_*_passwd topology_hiding.th_*_encode_*
+    tm.syn_branch
+it only decides whether Via gets `received`, and how a host name is compared with `src_ip` | nothing
+    dns rev_dns
+servers that accept each other's nonces need the same [node] secret | missing comfort
+    auth.secret
+without the tag, is_direction() took every request for downstream | missing calls
+    rr.append_fromtag=0
+the old server does not load all tables of permissions, but sipherd reads them | missing safety
+    permissions.load_backends
 a phone's connection stays open while it is registered | nothing
     registrar.tcp_persistent_flag mid_registrar.tcp_persistent_flag
 sipherd has its own TCP keepalives and WebSocket pings | nothing
     tcp_keep* websocket.keepalive_*
 a SIP message over TCP without Content-Length gets 400, and its connection closes | missing comfort
     tcp_accept_no_cl
-sipherd pings each contact behind NAT with OPTIONS | nothing
+sipherd's NAT keepalives are OPTIONS for every contact that gets them | nothing
     nathelper.sipping_bflag
 it limits how long pike remembers an idle address, not how long it blocks one | nothing
     pike.remove_latency
@@ -297,6 +303,7 @@ sipherd uses the same name | nothing
     uac_registrant.table_name=registrant uac.reg_db_table=uacreg dialplan.table_name=dialplan
     uri*.db_table=subscriber acc.db_table_acc=acc acc.db_table_missed_calls=missed_calls
     permissions.source_col=src_ip permissions.info_col=context_info drouting.drc_table=dr_carriers
+    rtpengine.table_name=rtpengine rtpengine.db_table=rtpengine
 sipherd uses the table's standard name: create a view | missing calls
     *.table_name *.*_table *.db_table_*
 the standard column | column_name
@@ -388,7 +395,6 @@ KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS: Final = {
     "usrloc.use_domain": ("0", "0"),
     "auth_db.use_domain": ("0", "0"),
     "auth.algorithm": ("MD5", "MD5"),
-    "pike.reqs_density_per_unit": ("30", "30"),
     "dispatcher.ds_ping_interval": ("0", "0"),
     "domain.register_myself": ("0", None),
     "domain.db_mode": (None, "0"),
@@ -401,20 +407,41 @@ KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS: Final = {
 # Settings that have no effect unless the script uses one of these functions, keywords or settings.
 SCRIPT_FEATURES_NEEDED_BY_SETTINGS: Final = {
     "acc.cdr_start_on_confirmed acc.cdrs_table acc.cdr_*_id": "acc.cdr_enable=1",
+    "acc.cdr_start_on_confirmed": "dlg_manage set_dlg_profile dialog.dlg_flag=*",
     "b2b_*.*": "b2b_* ua_session_*",
     "domain.register_myself": "myself is_myself",
     "drouting.use_domain drouting.default_group": "do_routing()",
     "mid_registrar.*": "mid_registrar_*",
     "msilo.*": "m_store m_dump",
     "nat_traversal.keepalive_*": "nat_keepalive",
+    "permissions.load_backends=1": "allow_trusted",
     "presence*.* xcap.*": "handle_subscribe handle_publish pres_* rls_*",
     "proto_hep.hep_id tracer.*": "trace sip_trace hlog",
+    "rr.append_fromtag": "is_direction",
     "rtpproxy.*": "*rtpproxy* *rtp_proxy* rtp_relay_*",
     "siptrace.duplicate_uri": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]*",
     "siptrace.*": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]* sip_trace* hlog",
     "websocket.*": "ws_handle_handshake",
     "uac.restore_*": "uac_replace_*",
     "uac.credential uac.auth_* uac_auth.*": "uac_auth* uac_req_send b2b_*",
+}
+
+# Modules that act only when a route calls one of these functions.
+FUNCTIONS_BY_PASSIVE_MODULE: Final = {
+    **dict.fromkeys(("auth", "auth_db"), "*auth* *_challenge is_subscriber"),
+    **dict.fromkeys(("uri", "uri_db"), "*check_to *check_from *check_uri *does_uri_exist *auth_id"),
+    **dict.fromkeys(("pipelimit", "ratelimit"), "pl_* rl_*"),
+    "alias_db": "alias_db_*",
+    "avpops": "avp_*",
+    "cachedb_local": "cache_*",
+    "dialplan": "dp_*",
+    "fraud_detection": "check_fraud",
+    "group": "*is_user_in *get_user_group",
+    "http_client": "http_*",
+    "permissions": "allow_* check_*address get_source_group",
+    "rest_client": "rest_*",
+    "speeddial": "sd_lookup",
+    "sqlops": "sql_*",
 }
 
 _NOTE_FOR_MODULE_INERT_ON_LOAD: Final = (
