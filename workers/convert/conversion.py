@@ -10,7 +10,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.errors import SipherdError
-from workers.convert.language.idioms import severity_of_unconverted_route
+from workers.convert.language.idioms import (
+    called_functions,
+    severity_of_unconverted_route,
+    walk_statements,
+)
 from workers.convert.language.passes import searchable_text, translate_routes
 from workers.convert.language.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.output.policy import PolicyBuilder
@@ -25,13 +29,13 @@ from workers.convert.output.report import (
     format_report,
     summarize_verdicts,
 )
-from workers.convert.script.grammar import ParsedScript
-from workers.convert.script.index import ScriptIndex
+from workers.convert.script.grammar import ParsedScript, RouteBlock
+from workers.convert.script.index import ScriptIndex, expression_text
 from workers.convert.script.preprocessor import Preprocessor, unmet_ifdef_conditions
 from workers.convert.script.tokens import TokenizedSource
 from workers.convert.settings.builder import SettingsBuilder
 from workers.convert.settings.required import add_required_settings
-from workers.convert.tables.mappings import SEVERITIES
+from workers.convert.tables.mappings import SEVERITIES, SEVERITY_MINOR
 from workers.convert.tables.settings import find_setting_conversion_rule
 
 RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
@@ -62,11 +66,11 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
     routes = {(block.route_type, block.name): block for block in parsed.blocks}
     for first, last in parsed.unparsed_lines:
         report.record_verdict(first, last, VERDICT_NEEDS_DECISION, "unrecognised syntax")
-    for block in parsed.blocks:
-        if block.first_line in translated:
-            continue
+    blocks = [block for block in parsed.blocks if block.first_line not in translated]
+    needed = _names_used_by_unconverted_code(parsed, blocks, report)
+    for block in blocks:
         lines, title = (block.first_line, block.last_line), f"{block.route_type}[{block.name}]"
-        if block.name and block.route_type in ROUTE_TYPES_RUN_ONLY_IF_NAMED:
+        if _runs_only_if_named(block) and block.name not in needed:
             report.record_verdict(*lines, VERDICT_NOTHING_TO_DO, f"no converted route uses {title}")
         elif block.body or block.syntax_error:
             severity = severity_of_unconverted_route(block, routes)
@@ -74,6 +78,43 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
             report.record_verdict(*lines, VERDICT_NEEDS_DECISION, text, severity)
         else:
             report.record_verdict(*lines, VERDICT_NOTHING_TO_DO, "the route is empty")
+
+
+def _runs_only_if_named(block: RouteBlock) -> bool:
+    return bool(block.name) and block.route_type in _ROUTE_TYPES_RUN_ONLY_IF_NAMED
+
+
+def _names_used_by_unconverted_code(
+    parsed: ParsedScript, unconverted_blocks: list[RouteBlock], report: ReportCollector
+) -> set[str]:
+    """Return the words that may name a route, such as a callback, on the lines to decide and in the
+    unconverted routes that the old server runs.
+    """
+    rows = {
+        row
+        for first, last, entry in report.verdicts_with_line_ranges
+        if entry.verdict == VERDICT_NEEDS_DECISION and entry.severity != SEVERITY_MINOR
+        for row in range(first, last + 1)
+    }
+    names = {
+        word
+        for setting in parsed.settings
+        if setting.first_line in rows and "route" in " ".join(setting.values)
+        for word in re.findall(r"[A-Za-z_][\w-]*", setting.values[-1])
+    }
+    statements = (each for block in parsed.blocks for each in walk_statements(block.body, {}))
+    waiting = [each for each in statements if each.first_line in rows]
+    remaining = unconverted_blocks
+    while True:
+        for call in (call for each in waiting for call in called_functions(each)):
+            texts = {expression_text(each, parsed.source.defines) for each in call.arguments}
+            takes_number = call.name.startswith(("route", "t_on_"))
+            names.update(text for text in texts if takes_number or not text.isdigit())
+        run = [each for each in remaining if each.name in names or not _runs_only_if_named(each)]
+        if not run:
+            return names
+        remaining = [each for each in remaining if each not in run]
+        waiting = [each for block in run for each in walk_statements(block.body, {})]
 
 
 def _list_problems_without_script_line(settings: SettingsBuilder, policy: str) -> list[str]:
@@ -169,6 +210,7 @@ def _convert(
     line_reports = _collect_line_reports(preprocessor, report, source)
     gaps = _list_problems_without_script_line(settings, policy)
     remarks += gaps
+    remarks += [NOTE_SERVER_GUESSED] * preprocessor.is_server_guessed
     if preprocessor.is_m4_expanded:
         remarks.append(f"{script.name} was preprocessed with m4.")
     if names := unmet_ifdef_conditions(preprocessor.notes):
@@ -191,6 +233,10 @@ def _convert(
 
 NOTE_PRELOADED_ROUTE: Final = (
     "Changed: initial requests with a preloaded Route are rejected. The original did not check."
+)
+
+NOTE_SERVER_GUESSED: Final = (
+    "The script was read as an OpenSIPS script. If it is for Kamailio, add the line #!KAMAILIO."
 )
 
 NOTE_MAXIMUM_CALL_DURATION: Final = (
@@ -232,7 +278,7 @@ _DIALOG_TRACKING_CALL_PATTERN: Final = re.compile(
     r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)"
 )
 # Route types that run only if another route names them.
-ROUTE_TYPES_RUN_ONLY_IF_NAMED: Final = ("route", "failure_route", "branch_route", "onreply_route")
+_ROUTE_TYPES_RUN_ONLY_IF_NAMED: Final = ("route", "failure_route", "branch_route", "onreply_route")
 
 
 def _collect_line_reports(

@@ -37,12 +37,18 @@ REFUSAL = """\
         request.reply(403, "Preload Route denied")
         return
 """
+METHOD_CHECK = """\
+    if not request.method.isupper():
+        request.reply(501)
+        return
+"""
 
 
 def body(made: ConversionResult) -> str:
-    """Return the body of `on_request`, without the check for a preloaded Route."""
+    """Return the body of `on_request`, without the checks that the converter adds."""
     text = made.output_text_by_file_name["routing.py"].partition("async def on_request")[2]
-    return text.partition("\n\n\n")[0].partition('."""\n')[2].replace(REFUSAL, "", 1)
+    text = text.partition("\n\n\n")[0].partition('."""\n')[2]
+    return text.replace(METHOD_CHECK, "", 1).replace(REFUSAL, "", 1)
 
 
 def one(directory: Path, text: str) -> str:

@@ -113,6 +113,45 @@ def test_stored_return_code_is_reported_unless_only_its_sign_matters(tmp_path, u
     assert ("no other codes" in found) == is_reported
 
 
+def test_method_in_lower_case_cannot_bypass_a_method_test(tmp_path):
+    script = 'if (is_method("INVITE")) { sl_send_reply("403", "No"); exit; } t_relay();'
+    (response,) = run(tmp_path, KAMAILIO, script).request("invite", "sip:100@192.0.2.50")
+    assert response.line.startswith("501")
+
+
+@pytest.mark.parametrize(("head", "is_guessed"), [("", True), ("#!KAMAILIO", False)])
+def test_report_says_when_the_server_was_guessed(tmp_path, head, is_guessed):
+    made = convert_text(tmp_path, f"{head}\nroute {{ exit; }}", "proxy.cfg")
+    assert any("read as an OpenSIPS" in note for note in made.general_notes) == is_guessed
+
+
+def test_else_line_is_not_listed_as_unreachable_if_one_caller_reaches_it(tmp_path):
+    script = """t_on_failure("F");
+        if (is_method("BYE")) route(MARK);
+        if (is_method("INVITE")) t_relay(); }
+        failure_route[F] { route(MARK); $rd = "192.0.2.51"; t_relay(); }
+        route[MARK] {
+            if (!is_method("INVITE")) return;
+            if ($rU == "1") {
+                append_hf("X-A: 1\\r\\n");
+            }
+            else {
+                append_hf("X-A: 2\\r\\n");
+            }"""
+    made = convert_text(tmp_path, KAMAILIO % ("", script))
+    (entry,) = (each.report_entry for each in made.line_reports if "else" in each.source_line.text)
+    assert entry.verdict == "carried over"
+
+
+def test_routes_that_only_unconverted_code_runs_are_reported(tmp_path):
+    script = """http_async_query("http://192.0.2.80/", "DONE"); }
+        route[DONE] { route(SEND); }
+        route[SEND] { t_relay(); }
+        route[UNUSED] { t_relay();"""
+    found = re.findall(r"route\[(\w+)\] is not converted", decisions(tmp_path, KAMAILIO, script))
+    assert found == ["DONE", "SEND"]
+
+
 def test_sql_values_are_bound(tmp_path):
     script = """
         $var(n) = 2;
@@ -244,6 +283,8 @@ def test_user_without_a_hash_cannot_authenticate(tmp_path):
 @pytest.mark.parametrize(
     ("frame", "statement", "explanation"),
     [
+        (KAMAILIO, "if ($rm) t_relay();", "internal number"),
+        (OPENSIPS, "async(sleep(1), next, 5); } route[next] { exit;", "timeout of async()"),
         (KAMAILIO, "$var(a) = $nosuch;", "unknown variable"),
         (KAMAILIO, "$var(a) = $fU(x);", "unknown variable"),
         (KAMAILIO, "$var(a) = $(fU[1]);", "an index"),

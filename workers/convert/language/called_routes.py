@@ -163,6 +163,8 @@ def _convert_async(scope: TranslationScope, call: Call) -> PythonExpression:
             scope, call, "the first argument must be a function call"
         )
     scope.emit_side_effects(scope.translate_as_condition(call.arguments[0]))
+    if call.arguments[2:]:
+        scope.add_report_note("the timeout of async() is not converted: the function has its own")
     if len(call.arguments) > 1:
         translate_route_call(scope, Call("route", call.arguments[1:2]))
         scope.translate_exit()

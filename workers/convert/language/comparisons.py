@@ -70,6 +70,7 @@ _OPERATOR_FUNCTIONS: Final[dict[str, Callable[..., bool]]] = {
     ">=": operator.ge,
 }
 _TYPES_THAT_MAY_BE_STR_OR_INT: Final = (ANY_TYPE, STR_OR_INT_TYPE)
+_KAMAILIO_VARIABLES_WITH_HIDDEN_NUMBER: Final = ("$rm", "$pr", "$proto", "$rP", "$dP", "$oP", "$rz")
 COMPARISON_OPERATORS: Final = frozenset(
     [*_OPERATOR_FUNCTIONS, *_NEGATED_OPERATORS, *_NEGATED_OPERATORS.values()]
 )
@@ -221,6 +222,8 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
         if code.kind in (STR_TYPE, OPTIONAL_STR_TYPE):
             report_mixed_operand_types(scope, value)
         return as_int(code)
+    if isinstance(value, Variable) and value.text in _KAMAILIO_VARIABLES_WITH_HIDDEN_NUMBER:
+        scope.add_report_note(f"{value.text} has an internal number in Kamailio, and is 0 here")
     if not isinstance(value, BinaryOperation) or value.operator != "+":
         return as_int(scope.translate_as_value(value))
     first: Expression = value

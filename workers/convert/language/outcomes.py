@@ -11,19 +11,19 @@ from workers.convert.language.idioms import (
     conversion_modes_of_calls,
     walk_statements,
 )
-from workers.convert.language.scope import LOG_FUNCTIONS, TranslationScope
+from workers.convert.language.scope import TranslationScope
 from workers.convert.script.grammar import (
     AssignStatement,
     BinaryOperation,
     Call,
     Expression,
-    ExpressionStatement,
     IfStatement,
     JumpStatement,
     Statement,
     UnaryOperation,
     format_expression,
 )
+from workers.convert.script.index import USE_IN_LOG
 
 _SERVING_MODES: Final = {"relay", "save", "options_reply", "handle_subscribe"}
 
@@ -42,7 +42,7 @@ def outcome_of_result(scope: TranslationScope, call: Call, result: bool) -> Outc
     if call is scope.current_call_if_result_unused:
         return Outcome.CONTINUES
     if isinstance(statement, AssignStatement) and statement.value is call:
-        is_used = _is_used_outside_logs(scope, format_expression(statement.target))
+        is_used = scope.script.uses_of(format_expression(statement.target)) - {USE_IN_LOG}
         return Outcome.UNKNOWN if is_used else Outcome.CONTINUES
     if not isinstance(statement, IfStatement):
         return Outcome.UNKNOWN
@@ -85,15 +85,3 @@ def _endings(scope: TranslationScope, statements: list[Statement]) -> set[str]:
             elif modes & {"reply", "reply_error"}:
                 endings.add("reject")
     return endings
-
-
-def _is_used_outside_logs(scope: TranslationScope, variable: str) -> bool:
-    bodies = [inner for block in scope.route_blocks.values() for inner in block.body]
-    for statement in walk_statements(bodies, {}):
-        value = getattr(statement, "test", None) or getattr(statement, "value", None)
-        is_log = isinstance(statement, ExpressionStatement) and (
-            getattr(value, "name", "") in LOG_FUNCTIONS
-        )
-        if value and not is_log and variable[1:] in format_expression(value):
-            return True
-    return False

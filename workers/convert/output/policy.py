@@ -66,7 +66,7 @@ class PolicyBuilder:
 
     def build_source_text(self) -> str:
         """Return the complete source text of routing.py."""
-        self._add_route_header_checks()
+        self._add_entry_checks()
         functions = self._build_functions()
         if any(key.startswith("onreply_route") for key in functions):
             first = "    every_reply(request, reply)\n" * (DEFAULT_ONREPLY_ROUTE_KEY in functions)
@@ -119,11 +119,12 @@ class PolicyBuilder:
             "RELAY_OPTIONS": repr(default_relay_options(scope)).replace("'", '"'),
         }
 
-    def _add_route_header_checks(self) -> None:
+    def _add_entry_checks(self) -> None:
         """Insert the checks that only sipherd needs at the start of the generated main route.
 
         It rejects initial requests with a preloaded Route, which the original t_relay() ignores but
-        sipherd would follow. For B2BUA calls, it also relays in-dialog requests.
+        sipherd would follow, and methods in lower case. For B2BUA calls, it also relays in-dialog
+        requests.
         """
         text = "".join(flatten_code(route.code_nodes) for route in self.translated_routes.values())
         main = self.translated_routes.get(MAIN_ROUTE) or TranslatedRouteSummary()
@@ -134,6 +135,11 @@ class PolicyBuilder:
             test = "not request.in_dialog and request.has_route"
             main.code_nodes.insert(
                 0, _build_conditional_exit(test, 'request.reply(403, "Preload Route denied")')
+            )
+        if "request.method" in text and re.search(r"relay\w*\(", text):
+            # The old servers take "invite" for INVITE, so it must not bypass a test of the method.
+            main.code_nodes.insert(
+                0, _build_conditional_exit("not request.method.isupper()", "request.reply(501)")
             )
         if "request.b2bua()" in text:
             main.code_nodes.insert(

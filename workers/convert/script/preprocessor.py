@@ -124,6 +124,11 @@ class Preprocessor:
             _KAMAILIO_SCRIPT_PATTERN.search(code)
             or (names_kamailio and not _OPENSIPS_SCRIPT_PATTERN.search(code))
         )
+        self.is_server_guessed = not (
+            self.is_kamailio
+            or _OPENSIPS_SCRIPT_PATTERN.search(code)
+            or re.search(r"(?m)^(?:mpath.*)?open(?:sips|ser)", f"{script.name}\n{code}")
+        )
         if self.ifdef_stack:
             reason = (
                 f"an #!endif is missing: the lines after `{self.ifdef_stack[-1][0]}` may be skipped"
