@@ -11,7 +11,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.gateways.channels import is_below_call_limit
 from proxy.features.gateways.failover import Gateways, has_free_channel
-from proxy.features.gateways.results import log_gateway_state
+from proxy.features.gateways.results import REASON_PREFIX_OF_503, log_gateway_state
 from proxy.gateways.gateway import PROBE_NEVER, Gateway, GatewaySet
 from proxy.gateways.health import set_gateway_health
 from proxy.gateways.routes import Routes
@@ -73,7 +73,7 @@ def _is_unresponsive(table: GatewayTable, gateway: Gateway) -> bool:
     """
     return (
         bool(table.read_u32(gateway.state_table_row, IS_DOWN_FIELD))
-        and not table.down_reason(gateway.state_table_row).startswith(b"503 ")
+        and not table.down_reason(gateway.state_table_row).startswith(REASON_PREFIX_OF_503)
         and gateway.definition.probing != PROBE_NEVER
     )
 

@@ -13,7 +13,7 @@ cdef size_t CALLS_ANSWERED_COUNTER, CALLS_ATTEMPTED_COUNTER, CALLS_RINGING_OR_AN
 cdef size_t POST_DIAL_DELAY_MS_COUNTER
 
 @cython.locals(worker=WorkerContext, table=GatewayTable, row=int, status=int, response=Message,
-               now_ms="long long", wall_ms="long long", will_be_retried=bint, is_up_again=bint)
+               now_ms="long long", wall_ms="long long", will_be_retried=bint, has_changed=bint)
 cpdef record_gateway_result(
     ProxyRequest request, Gateways gateways, Gateway gateway, Branch branch, double started_at)
 @cython.locals(is_answered=bint, delay_ms="long long")

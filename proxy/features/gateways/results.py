@@ -29,6 +29,8 @@ from proxy.shm.gateway_table import (
 REASON_NO_RESPONSE = b"no answer"
 REASON_GATEWAY_HAS_NO_ADDRESS = b"no address"
 REASON_UNREACHABLE = b"unreachable"
+# Only the reason, which is replicated, shows that a gateway is down although it responds.
+REASON_PREFIX_OF_503 = b"503 "
 STATUS_UNAVAILABLE = 503
 
 
@@ -51,18 +53,20 @@ def record_gateway_result(
         or (response is not None and status != STATUS_UNAVAILABLE)
         or branch.has_provisional_response
     ):
-        is_up_again = record_gateway_success(table, row, now_ms, wall_ms)
+        has_changed = record_gateway_success(table, row, now_ms, wall_ms)
     elif response is not None:
-        is_up_again = record_gateway_failure(table, row, b"503 " + response.reason, wall_ms)
+        has_changed = record_gateway_failure(
+            table, row, REASON_PREFIX_OF_503 + response.reason, wall_ms
+        )
     elif request.cancelled:
         return  # the caller cancelled before the timeout
     else:
         table.increment_counter(row, RESPONSE_TIMEOUTS_COUNTER)
-        is_up_again = record_gateway_failure(table, row, _no_response_reason(branch), wall_ms)
+        has_changed = record_gateway_failure(table, row, _no_response_reason(branch), wall_ms)
     if response is not None and status == STATUS_UNAVAILABLE:
         for value in response.named(b"Retry-After"):
             suspend_gateway(table, row, parse_retry_after(value), wall_ms)
-    if is_up_again:
+    if has_changed:
         log_gateway_state(worker, gateway)
 
 
