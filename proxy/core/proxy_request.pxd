@@ -20,7 +20,6 @@ cdef list RECORDED_MISSING_AWAITS
 cdef bytes REJECTED_NO_REGISTERED_PHONE
 
 cdef class ProxyRequest(ServerRequest):
-    @cython.locals(worker=WorkerContext, called_uri=Uri)
     cpdef list lookup(self, object uri=*)
     cdef Uri _parsed_uri(self)
     @cython.locals(text=bytes, has_no_user=bint)
@@ -39,6 +38,8 @@ cdef class ProxyRequest(ServerRequest):
     @cython.locals(observer=DialogObserver)
     cdef Dialog _dialog(self)
 
+@cython.locals(worker=WorkerContext, called_uri=Uri)
+cpdef list lookup_contacts(ProxyRequest request, bytes uri, str method)
 @cython.locals(target=Target)
 cdef _check_targets(WorkerContext worker, list targets)
 @cython.locals(proxy_request=ProxyRequest, request_class=type)

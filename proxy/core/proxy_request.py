@@ -162,18 +162,7 @@ class ProxyRequest(ServerRequest):
         registered for the Request-URI of an emergency call, the contacts registered for all
         configured emergency numbers are returned.
         """
-        worker = self.worker
-        uri = None if uri is None else as_bytes(uri)
-        called_uri = self._parsed_uri() if uri is None else parse_uri(uri)
-        targets = worker.registrar.lookup_targets(called_uri, self.method, worker.wall)
-        if not targets and uri is None and self.is_emergency:
-            for number in worker.emergency_call_matcher.emergency_number_uris(
-                worker.server_identity.default_host
-            ):
-                targets += self.lookup(number)
-        if not targets:
-            self.rejected_by = REJECTED_NO_REGISTERED_PHONE
-        return reachable_targets(worker, self, uri or self.relay_state.request_uri, targets)
+        return lookup_contacts(self, None if uri is None else as_bytes(uri), self.method)
 
     @property
     def dialog(self) -> Dialog | None:
@@ -316,8 +305,19 @@ def make_request_billed_to_user(
     return proxy_request
 
 
-def lookup_ignoring_allow_header(request: ProxyRequest, uri: bytes | None) -> list[Target]:
-    """Return the reachable contacts of `uri` or the Request-URI, whatever their Allow header."""
-    worker, aor = request.worker, uri or request.relay_state.request_uri
-    contacts = worker.registrar.lookup_targets(parse_uri(aor), "", worker.wall)
-    return reachable_targets(worker, request, aor, contacts) if contacts else request.lookup(uri)
+def lookup_contacts(request: ProxyRequest, uri: bytes | None, method: str) -> list[Target]:
+    """Return the reachable contacts of `uri`, or of the Request-URI if `uri` is None.
+
+    A contact whose Allow header lacks `method` is left out, unless `method` is empty.
+    """
+    worker = request.worker
+    called_uri = request._parsed_uri() if uri is None else parse_uri(uri)
+    targets = worker.registrar.lookup_targets(called_uri, method, worker.wall)
+    if not targets and uri is None and request.is_emergency:
+        for number in worker.emergency_call_matcher.emergency_number_uris(
+            worker.server_identity.default_host
+        ):
+            targets += lookup_contacts(request, as_bytes(number), method)
+    if not targets:
+        request.rejected_by = REJECTED_NO_REGISTERED_PHONE
+    return reachable_targets(worker, request, uri or request.relay_state.request_uri, targets)

@@ -32,9 +32,7 @@ DIALOG_STATE_DELETED = int(DialogState.DELETED)
 STATUS_REQUEST_TIMEOUT = 408
 _BYE_END_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
 # How certain an answer or an end is, in ascending order.
-_OUTCOME_CERTAINTY_NONE = (
-    0  # no answer, or an end that a node inferred while it received no traffic
-)
+_OUTCOME_CERTAINTY_NONE = 0  # no answer, or an end inferred by a node that received no traffic
 _OUTCOME_CERTAINTY_INFERRED = 1  # also the rank of a call that has not ended
 _OUTCOME_CERTAINTY_OBSERVED = 2
 

@@ -35,7 +35,7 @@ from proxy.api.request import Request as InternalRequest
 from proxy.api.request import follow_if_redirected, try_authenticate_fast
 from proxy.core.outcome import Outcome
 from proxy.core.policy_usage import MustAwaitWrapper
-from proxy.core.proxy_request import ProxyRequest, lookup_ignoring_allow_header
+from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
@@ -175,9 +175,7 @@ class Request(RequestEditor):
         """
         aor = None if uri is None else parse_uri_from_policy(uri).raw
         targets = (
-            lookup_ignoring_allow_header(self._request, aor)
-            if any_method
-            else self._request.lookup(aor)
+            lookup_contacts(self._request, aor, "") if any_method else self._request.lookup(aor)
         )
         return [wrap_target(target) for target in targets]
 
