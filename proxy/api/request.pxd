@@ -48,11 +48,12 @@ cdef class Request(ProxyRequest):
     cpdef change_uri(self, object user=*, object host=*, object port=*)
     cpdef change_from(self, object display=*, object uri=*, object user=*, object host=*)
     cpdef change_to(self, object display=*, object uri=*, object user=*, object host=*)
-    @cython.locals(
-        worker=WorkerContext, local_address=Address, result=RegisterResult, is_accepted=bint,
-        feature=Feature,
-    )
+    @cython.locals(worker=WorkerContext, result=RegisterResult, feature=Feature)
     cpdef save(self)
+    @cython.locals(
+        worker=WorkerContext, local_address=Address, result=RegisterResult, is_accepted=bint
+    )
+    cdef RegisterResult _store_bindings(self)
     cpdef _change_name_addr(self, int header, object display, object uri, object user, object host)
 
 @cython.final

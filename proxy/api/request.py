@@ -76,6 +76,7 @@ from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
 from proxy.limits.counters import REGISTERS_ACCEPTED, REGISTERS_REJECTED
 from proxy.registrar.registration import is_behind_nat
+from proxy.registrar.save import RegisterResult
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.header_ids import (
@@ -587,20 +588,13 @@ class Request(ProxyRequest, Server):
         for feature in worker.features.hooks_for_save_registration:
             if feature.save_registration(self):
                 return
-        local_address: Address = worker.server_identity.listeners[self.listener]
-        result = worker.registrar.save(
-            self.message, self.source, local_address.hostport_with_uri_params, worker.wall_ms
-        )
+        result = self._store_bindings()
         if not result.status:  # the phone will retransmit
             self.drop()
             return
-        is_accepted = result.status < 300
-        if not is_accepted:
+        if result.status >= 300:
             self.rejected_by = REJECTED_BAD_REQUEST
-        if self.source.flow and is_accepted and worker.open_connection_tables is not None:
-            worker.open_connection_tables.mark_registered(self.source.flow)
-        worker.counters.add(REGISTERS_ACCEPTED if is_accepted else REGISTERS_REJECTED, 1)
-        if is_accepted:
+        else:
             for feature in worker.features.hooks_for_delay_register_response:
                 if feature.delay_register_response(self, result):
                     return
@@ -612,18 +606,25 @@ class Request(ProxyRequest, Server):
         """
         if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
             raise self.missing_await_error()
-        worker = self.worker
-        if worker.features.hooks_for_save_registration:
+        if self.worker.features.hooks_for_save_registration:
             raise RuntimeError('save(respond=False) does not work in the storage mode "sql-only"')
-        if self.final_status >= 300:
-            return False
-        socket = worker.server_identity.listeners[self.listener].hostport_with_uri_params
-        result = worker.registrar.save(self.message, self.source, socket, worker.wall_ms)
-        is_accepted: bool = 200 <= result.status < 300
-        if self.source.flow and is_accepted and worker.open_connection_tables is not None:
-            worker.open_connection_tables.mark_registered(self.source.flow)
-        worker.counters.add(REGISTERS_ACCEPTED if is_accepted else REGISTERS_REJECTED, 1)
-        return is_accepted
+        return self.final_status < 300 and 200 <= self._store_bindings().status < 300
+
+    def _store_bindings(self) -> RegisterResult:
+        """Pass the REGISTER to the registrar, and count the result unless its status is 0, which
+        means that no response is to be sent.
+        """
+        worker = self.worker
+        local_address: Address = worker.server_identity.listeners[self.listener]
+        result = worker.registrar.save(
+            self.message, self.source, local_address.hostport_with_uri_params, worker.wall_ms
+        )
+        if result.status:
+            is_accepted = result.status < 300
+            if self.source.flow and is_accepted and worker.open_connection_tables is not None:
+                worker.open_connection_tables.mark_registered(self.source.flow)
+            worker.counters.add(REGISTERS_ACCEPTED if is_accepted else REGISTERS_REJECTED, 1)
+        return result
 
     def follow(
         self, outcome: Outcome | GatewayResult, at_most: int = 5
