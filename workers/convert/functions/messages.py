@@ -50,6 +50,7 @@ from workers.convert.output.code import (
 from workers.convert.runtime.messages import display_name
 from workers.convert.runtime.values import python_regex
 from workers.convert.script.grammar import OMITTED_ARGUMENT, Call
+from workers.convert.script.index import ScriptIndex
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
     SEVERITY_SECURITY,
@@ -195,9 +196,9 @@ def _build_header_addition(
         )
         for verb in ("append_hf", "insert_hf")
     )
-    if name == "*" or name in _removed_header_names(scope.script_text):
+    if name == "*" or name in _removed_header_names(scope.script):
         scope.add_request_facts(STATE_HEADER_ADDED_PREFIX + name)
-    inserted = _inserted_header_names(scope.script_text)
+    inserted = _inserted_header_names(scope.script)
     if inserted and (name == "*" or inserted & {"*", name}):
         scope.add_request_facts(f"{STATE_HEADER_ADDED_PREFIX}{name} by {function}")
     if function == "append_hf":
@@ -212,17 +213,20 @@ def _build_header_addition(
 
 
 @lru_cache(1)
-def _inserted_header_names(script: str) -> frozenset[str]:
+def _inserted_header_names(script: ScriptIndex) -> frozenset[str]:
     """Return the lower-case names of the headers that the script adds with `insert_hf()`; "*"
     stands for a name that cannot be determined.
     """
-    calls = re.findall(r'insert_hf\s*\(\s*(?:"([\w.-]+) *:(?:[^"\\]|\\")*(?:\\r\\n)?")?', script)
-    return frozenset(call.lower() or "*" for call in calls)
+    texts = (call.argument().strip() for call in script.calls("insert_hf"))
+    matches = (re.fullmatch(r"([\w.-]+) *:.*", text) for text in texts)
+    return frozenset(match[1].lower() if match else "*" for match in matches)
 
 
 @lru_cache(1)
-def _removed_header_names(script: str) -> frozenset[str]:
-    return frozenset(re.findall(r"remove_hf\(\s*.([\w.-]+)", script.lower()))
+def _removed_header_names(script: ScriptIndex) -> frozenset[str]:
+    """Return the lower-case constant names of the headers that `remove_hf()` removes."""
+    names = (call.constant() for call in script.calls("remove_hf"))
+    return frozenset(name.lower().removesuffix(":") for name in names if name)
 
 
 def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -263,7 +267,7 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
     if not re.fullmatch(r"[\w.-]+|.*\$.*", name):
         scope.add_report_note(f"{name} is not a header name, so nothing is removed", SEVERITY_MINOR)
         return FALSE_LITERAL
-    is_added = name.lower() not in _removed_header_names(scope.script_text) or any(
+    is_added = name.lower() not in _removed_header_names(scope.script) or any(
         scope.may_have_request_fact(STATE_HEADER_ADDED_PREFIX + item)
         for item in ("*", name.lower())
     )
@@ -278,7 +282,7 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpress
     reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
     value = translate_interpolated_string(scope, f"<{uri}>;reason={reason}")
     scope.emit_line(f'request.headers.add("Diversion", {value.text})')
-    if "diversion" in _removed_header_names(scope.script_text):
+    if "diversion" in _removed_header_names(scope.script):
         scope.add_request_facts(f"{STATE_HEADER_ADDED_PREFIX}diversion")
     return TRUE_LITERAL
 
