@@ -18,6 +18,7 @@ PROXY_PASSWORD = PASSWORD.replace("www", "proxy")
 CHALLENGE = '{ auth_challenge("$fd", "0"); exit; }'
 REGISTER_ONLY = 'if (!is_method("REGISTER")) exit;'
 CDR_FIELD = "$acc_extra(a) = $fu;"
+ACCOUNT = 'do_accounting("log");'
 TIMEOUT = "$DLG_timeout = 60;"
 BRANCH_FLAG = (
     'branch_route[b] { if (isbflagset("B")) strip(1); setbflag("B"); }\n'
@@ -36,7 +37,7 @@ def convert(directory, head, main):
         ("", f'$var(r) = {OFFER}; xlog("$var(r)");', "when_unavailable", False),
         ("", f"$var(r) = {OFFER}; if ($var(r) < 0) {REJECT}", "when_unavailable", True),
         ("", f"if ($sp == 1) {OFFER}; else if (!{OFFER}) {REJECT}", "when_unavailable", True),
-        ("", 'rtpengine_offer("record-call=on record-call=off");', "contradict", True),
+        ("", 'rtpengine_offer("record-call=on record-call=off");', "record-call=off", True),
         ("", 'rtpengine_offer("RTP/AVP RTP/SAVPF DTLS=off");', "DTLS=off", True),
         ("", f"{STRIP_ALL}; rtpengine_offer($var(f));", "rtpengine flags", False),
         (
@@ -63,10 +64,9 @@ def convert(directory, head, main):
         (KAMAILIO, f"if (!{PROXY_PASSWORD}) {CHALLENGE}", "401, but authorize() with 407", True),
         (KAMAILIO, f"if (!{PASSWORD}) {CHALLENGE}", "407, but authorize() with 401", True),
         (KAMAILIO, f"{REGISTER_ONLY} if (!{PASSWORD}) {CHALLENGE}", "but authorize()", False),
-        ("", CDR_FIELD, "overwrites", True),
-        ("", f"if (has_totag()) {CDR_FIELD} else {CDR_FIELD}", "overwrites", True),
-        ("", f"if (has_totag()) {CDR_FIELD}", "overwrites", False),
-        ("", f"if (!has_totag()) {CDR_FIELD}", "overwrites", False),
+        ("", f"{ACCOUNT} if (has_totag()) {CDR_FIELD} else {CDR_FIELD}", "one CDR", True),
+        ("", f"{ACCOUNT} if (has_totag()) {CDR_FIELD}", "one CDR", False),
+        ("", f"{ACCOUNT} if (!has_totag()) {CDR_FIELD}", "one CDR", False),
         (KAMAILIO, "$dlg_var(sdp) = $rb;", "4,096 bytes", True),
         (KAMAILIO, "$dlg_var(user) = $fU;", "4,096 bytes", False),
         ("", f'if ($sp) create_dialog("B"); else create_dialog(); {TIMEOUT}', "hangs up", True),

@@ -65,6 +65,7 @@ from workers.convert.script.grammar import (
     Variable,
     format_expression,
 )
+from workers.convert.script.variable_syntax import parse_variable
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
     SEVERITY_RECORD_KEEPING,
@@ -76,6 +77,7 @@ _REQUEST_AND_BRANCH_ROUTE_CONTEXTS: Final = (ROUTING_PHASE_REQUEST, ROUTING_PHAS
 _STATE_BRANCH_FLAG_SET_PREFIX: Final = "branch flag "
 _SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY: Final = "the script hides the topology of subscriptions"
 _SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG: Final = "the script record-routes calls without a dialog"
+_SCRIPT_RECORD_ROUTES_CALLS: Final = "the script record-routes calls or hides their topology"
 _BRANCH_RECORD_ROUTES_KEY: Final = "a branch route calls record_route()"
 _HAS_DIALOG_EXPRESSION: Final = PythonExpression(
     "request.dialog is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
@@ -83,8 +85,6 @@ _HAS_DIALOG_EXPRESSION: Final = PythonExpression(
 _STATE_ACCOUNTING_ENABLED: Final = "the script accounts for the request"
 _STATE_AFTER_DLG_MANAGE: Final = "dlg_manage() has created the dialog"
 _STATE_PROFILE_SET_BEFORE_DIALOG: Final = "set_dlg_profile() has run before the dialog exists"
-_BYE_ON_TIMEOUT_PATTERN: Final = re.compile(r"timeout_bye|create_dialog\s*\(\s*.\w*B")
-_NO_BYE_ON_TIMEOUT_PATTERN: Final = re.compile(r"create_dialog\s*\((?!\s*.\w*B)")
 _LONGEST_USUAL_CALL_S: Final = 6 * 3600
 
 
@@ -123,10 +123,12 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
         _convert_advertised_address(scope, call)
     if parameters := re.sub(r"^[^;]*|;(?:lr|r2|transport)\b[^;]*", "", argument_text(scope, call)):
         _add_route_parameters(scope, parameters)
-    if scope.flow_state.is_reachable_by_initial_invite and "create_dialog" not in scope.script_text:
+    if scope.flow_state.is_reachable_by_initial_invite and not scope.script.calls("create_dialog"):
         set_script_wide_flag(scope, _SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG)
     if scope.routing_phase == ROUTING_PHASE_BRANCH:
         set_script_wide_flag(scope, _BRANCH_RECORD_ROUTES_KEY)
+    if scope.flow_state.is_reachable_by_initial_invite:
+        set_script_wide_flag(scope, _SCRIPT_RECORD_ROUTES_CALLS)
     if not scope.hides_topology:
         scope.emit_line("request.record_route()")
     else:
@@ -158,10 +160,12 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
     arguments = [text for flag, text in options.items() if flag in argument_text(scope, call)]
     scope.emit_line(f"request.hide_topology({', '.join(arguments)})")
     scope.add_request_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    set_script_wide_flag(scope, _SCRIPT_RECORD_ROUTES_CALLS)
     if "REGISTER" in scope.flow_state.possible_sip_methods:
-        severity = SEVERITY_MINOR if "save(" in scope.script_text else SEVERITY_ROUTING
+        severity = SEVERITY_MINOR if scope.script.calls("save") else SEVERITY_ROUTING
         scope.add_report_note("a relayed REGISTER keeps its Via and Contact", severity)
-    if re.search(r"(?:(?:append|insert)_hf|subst)\W+Contact\b", scope.script_text):
+    edits = scope.script.calls_matching(r"(?:append|insert|subst)_hf|subst|replace(?:_all)?")
+    if any(re.search(r"(?im)^\W*Contact(?![\w-])", edit.argument()) for edit in edits):
         scope.add_report_note("the hidden Contact replaces the one that the script writes")
     if scope.flow_state.possible_sip_methods & {"SUBSCRIBE", "REFER"}:
         set_script_wide_flag(scope, _SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY)
@@ -175,11 +179,11 @@ def _convert_topology_hiding_match(scope: TranslationScope, call: Call) -> Pytho
     A policy cannot tell a hidden dialog from a record-routed one, but only calls are tracked.
     """
     is_ours = PythonExpression("request.came_by_our_route", BOOL_TYPE)
-    if "record_route" not in scope.script_text:
+    if not scope.script.calls_matching("record_route.*"):
         return is_ours
     hides_subscriptions = scope.is_variable_assigned(_SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY)
     if hides_subscriptions or scope.is_variable_assigned(_SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG):
-        severity = SEVERITY_MINOR if "loose_route" in scope.script_text else SEVERITY_ROUTING
+        severity = SEVERITY_MINOR if scope.script.calls("loose_route") else SEVERITY_ROUTING
         scope.add_report_note("this is also true for record-routed dialogs", severity)
     return is_ours if hides_subscriptions else logical_and(is_ours, _HAS_DIALOG_EXPRESSION)
 
@@ -220,7 +224,7 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
 def _add_route_parameters(scope: TranslationScope, text: str) -> None:
     if re.search(r"\b(?:transport|maddr)=", text):
         scope.add_report_note("Record-Route names the listener and transport that the request uses")
-    elif "check_route_param" not in scope.script_text:
+    elif not scope.script.calls("check_route_param"):
         scope.add_report_note("Record-Route does not get these parameters", SEVERITY_MINOR)
     elif scope.flow_state.is_reachable_by_initial_invite:
         parts = [
@@ -358,13 +362,18 @@ def _create_dialog(
     flags += "B" * scope.is_modparam_enabled("dialog.send_bye")
     seconds, avp = scope.modparam("dialog.default_timeout"), scope.modparam("dialog.timeout_avp")
     is_short = seconds.isdecimal() and int(seconds) < _LONGEST_USUAL_CALL_S
-    _report_bye_at_dialog_timeout(
-        scope, is_short or (bool(avp) and scope.script_text.count(avp) > 1)
-    )
+    _report_bye_at_dialog_timeout(scope, is_short or bool(avp and _may_be_set(scope, avp)))
     text = f"create_dialog(request{flags and ', ' + quote_python_string(flags)})"
     return _build_conditional_function_call(
         scope, build_initial_invite_condition(scope), text, call
     )
+
+
+def _may_be_set(scope: TranslationScope, avp: str) -> bool:
+    """Return True if the script assigns to an AVP, or uses it otherwise, as for a query result."""
+    name = parse_variable(avp).argument.removeprefix("s:")
+    reads = scope.script.reads("avp", with_logs=False)
+    return bool(scope.script.assignments_to(avp)) or any(read.argument == name for read in reads)
 
 
 def _report_bye_at_dialog_timeout(scope: TranslationScope, is_chosen: bool) -> None:
@@ -372,10 +381,11 @@ def _report_bye_at_dialog_timeout(scope: TranslationScope, is_chosen: bool) -> N
     original script did not. The note is added only if `is_chosen` is True, which means that the
     script sets its own timeout.
     """
-    if scope.is_modparam_enabled("dialog.send_bye") or (
-        _BYE_ON_TIMEOUT_PATTERN.search(scope.script_text)
-        and not _NO_BYE_ON_TIMEOUT_PATTERN.search(scope.script_text)
-    ):
+    requests_bye = ["B" in call.argument() for call in scope.script.calls("create_dialog")]
+    requests_bye += [
+        each.text != "0" for each in scope.script.assignments_to("$dlg_ctx(timeout_bye)")
+    ]
+    if scope.is_modparam_enabled("dialog.send_bye") or (requests_bye and all(requests_bye)):
         scope.constants["the script ends calls at their timeout"] = ""
     elif is_chosen:
         scope.add_report_note("sipherd hangs up at the dialog timeout, but the original did not")
@@ -478,15 +488,27 @@ def _mark_request_as_accounted(scope: TranslationScope, call: Call) -> None:
 def _assign_cdr_field(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
-    """Translate `$acc_extra(name) = value` into a dialog variable, which the CDR can include."""
+    """Translate `$acc_extra(name) = value` into a dialog variable, which the CDR can include.
+
+    With the flag "cdr", an in-dialog request changes the call's record in OpenSIPS too. Otherwise
+    it has a record of its own, so it must not overwrite the INVITE's value.
+    """
     name = scope.constants.get(f"acc_extra {variable.argument}", variable.argument)
-    assignment = rf"\$acc_extra\({re.escape(variable.argument)}\)\s*=(?![=~])"
-    is_repeated = len(re.findall(assignment, scope.script_text)) > 1
-    in_dialog = scope.flow_state.in_dialog
-    if in_dialog is None or (in_dialog and is_repeated):
-        text = f"a call has one CDR, so an in-dialog request overwrites the INVITE's {name}"
-        scope.add_report_note(text, SEVERITY_RECORD_KEEPING)
-    emit_variable_assignment(scope, f"$dlg_var({name})", as_str(code))
+    target, start = f"$dlg_var({name})", len(scope.emitted_nodes)
+    emit_variable_assignment(scope, target, as_str(code))
+    if scope.flow_state.is_reachable_by_initial_invite:
+        set_script_wide_flag(scope, f"the INVITE sets the CDR field {name}")
+    has_cdr_flag = ["cdr" in call.argument(1) for call in scope.script.calls("do_accounting")]
+    if scope.flow_state.in_dialog is False or any(has_cdr_flag):
+        return
+    if scope.is_variable_assigned(f"the INVITE sets the CDR field {name}"):
+        is_unset = f"{translate_variable(scope, target).text} is None"
+        test = PythonExpression(is_unset, BOOL_TYPE, COMPARISON_PRECEDENCE)
+        test = logical_or(build_out_of_dialog_condition(scope), test)
+        scope.emitted_nodes[start:] = [IfNode(test, scope.emitted_nodes[start:], [])]
+        if scope.flow_state.in_dialog and has_cdr_flag:
+            text = f"a call has one CDR, which keeps the INVITE's {name}"
+            scope.add_report_note(text, SEVERITY_RECORD_KEEPING)
 
 
 def emit_cdr_fields(scope: TranslationScope) -> None:
@@ -503,10 +525,12 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
         and scope.is_variable_assigned(_BRANCH_RECORD_ROUTES_KEY)
     ):
         scope.add_report_note("a call gets a CDR only with record_route()", SEVERITY_RECORD_KEEPING)
-    if (
-        SCRIPT_PROPERTY_EXTRA_CDR_FIELDS not in scope.constants
-        or not scope.flow_state.is_reachable_by_initial_invite
-    ):
+    # Storing the fields starts tracking the call, and so adds Record-Route.
+    with_cdr = -1 if scope.is_variable_assigned(_SCRIPT_RECORD_ROUTES_CALLS) else 0
+    with_cdr |= state.request_types_with_fact(_STATE_ACCOUNTING_ENABLED)
+    with_cdr |= state.request_types_with_fact(Fact.DIALOG_TRACKED)
+    is_needed = state.restricted_to_request_types(with_cdr).is_reachable_by_initial_invite
+    if not is_needed or SCRIPT_PROPERTY_EXTRA_CDR_FIELDS not in scope.constants:
         return
     lines: CodeNodes = []
     for name, variable in dict(
