@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
+from proxy.dialog.call_detail import build_cdr
+from proxy.features.media.anchoring import load_media_session
 from tests.support.convert.conversion import convert_text
 from tests.support.convert.converted_policy import converted_kit
 from tests.support.convert.oracle.converted import list_decisions
@@ -12,6 +16,7 @@ from workers.convert.runtime.messages import rtpengine_options
 
 RELAY = 'modparam("rtpengine", "rtpengine_sock", "udp:192.0.2.200:2223")\n'
 BROWSERS = 'loadmodule "proto_ws.so"\n'
+WEBRTC = "UDP/TLS/RTP/SAVPF"
 OFFER = {"body": SDP_TEMPLATE.format("192.0.2.1"), "headers": {"Content-Type": "application/sdp"}}
 
 
@@ -44,7 +49,15 @@ def test_calls_bypass_a_failed_relay_unless_the_script_rejects_them(tmp_path, ma
         ("", "RTP/AVP", "ICE=force", "flags ICE=force"),
         (BROWSERS, "RTP/AVP", "ICE=force DTLS=passive", ""),
         (BROWSERS, "SRTP ICE=force", "RTP/AVP", "flags ICE=force"),
-        (BROWSERS, "ICE=force", "ICE=force", "only WebSocket peers get WebRTC"),
+        (BROWSERS, "ICE=force", "ICE=force", ""),
+        (BROWSERS, "RTP/AVP ICE=force", "", "flags ICE=force"),
+        ("", "ICE=remove ICE=force", "", "flags ICE=force"),
+        ("", "record-call=on record-call=off", "", "flags record-call=off"),
+        ("", "record-call=off metadata=$ci label=a", "", ""),
+        ("", "rtp/savp", "", "flags rtp/savp"),
+        ("", "RTP/AVPF", "", "flags RTP/AVPF"),
+        ("", "direction=a", "", "flags direction=a"),
+        ("", "transcode-telephone-event transcode-PCMA", "", "transcode-telephone-event"),
     ],
 )
 def test_flags_are_reported_only_if_they_change_the_media(tmp_path, head, offer, answer, reported):
@@ -69,6 +82,75 @@ def test_flags_are_reported_only_if_they_change_the_media(tmp_path, head, offer,
 )
 def test_rtpengine_flags_apply_in_order(flags, options):
     assert rtpengine_options(flags) == options
+
+
+@pytest.mark.parametrize(
+    ("main", "reported"),
+    [
+        ('$var(f) = "RTP/AVP"; if ($sp) $var(f) = "ICE=force RTP/SAVPF";', ""),
+        ('$var(f) = "ICE=force"; $var(f) += " RTP/SAVPF";', ""),
+        ('$var(f) = "ICE=force"; if ($sp) $var(f) += " RTP/SAVPF";', "ICE=force"),
+        ('$var(f) = "codec-mask-all"; $var(f) = $var(f) + " transcode-G722";', ""),
+        ('if ($sp) $var(f) = "codec-mask-all"; $var(f) += " transcode-G722";', "transcode-G722"),
+        ('$var(f) = "direction=$si direction=b";', ""),
+        ('$var(a) = "asymmetric"; $var(f) = "RTP/AVP " + $var(a);', "asymmetric"),
+        ('$var(f) = "RTP/AVP"; route(more);', "port-latching"),
+        ('switch ($rU) { case "1": $var(f) = "a"; if ($sp) break; $var(f) = ""; }', "a"),
+        ('$var(f) = "RTP/AVP"; cache_fetch("local", "flags", $var(f));', "$var(f)"),
+        ("$var(f) = $hdr(X-Flags);", "$hdr(X-Flags)"),
+    ],
+)
+def test_every_value_of_computed_flags_is_checked(tmp_path, main, reported):
+    routes = 'route[more] { $var(f) = $var(f) + " port-latching"; }' * ("more" in main)
+    made = convert_text(tmp_path, script(f"{main}\nrtpengine_offer($var(f));", routes=routes))
+    found = re.findall("rtpengine flags (.*) are not", "\n".join(list_decisions(made)))
+    assert found == [reported] * bool(reported)
+
+
+@pytest.mark.parametrize(
+    ("flags", "offered", "profiles"),
+    [
+        ("", "RTP/AVP", ("", "")),
+        ("", WEBRTC, ("webrtc", "webrtc")),
+        ("RTP/AVP", WEBRTC, ("webrtc", "rtp")),
+        ("RTP/SAVPF", "RTP/SAVP", ("srtp", "webrtc")),
+    ],
+)
+def test_flags_and_offer_decide_the_media_profiles_at_run_time(tmp_path, flags, offered, profiles):
+    kit = converted_kit(tmp_path, script('rtpengine_offer("ICE=remove $hdr(X-Flags)");'))
+    body = re.sub("RTP/AVP", offered, OFFER["body"]) + "a=fingerprint:sha-1 00\r\n" * (
+        offered == WEBRTC
+    )
+    headers = OFFER["headers"] | {"X-Flags": f"force {flags}"}
+    invite = kit.request("INVITE", "sip:1@192.0.2.7", body=body, headers=headers)[-1]
+    answer = kit.answer(invite, 200)[-1]
+    session = load_media_session(kit.world.worker.dialog_tracker.match_dialog(answer.message))
+    assert (session.caller_media_profile, session.callee_media_profile) == profiles
+
+
+def test_bye_of_a_call_that_only_sipherd_record_routes_is_relayed(tmp_path):
+    text = 'route { if (!is_method("INVITE")) exit; create_dialog(); t_relay(); }'
+    kit = converted_kit(tmp_path, text)
+    answer = kit.answer(kit.request("INVITE", "sip:1@192.0.2.7")[-1], 200)[-1]
+    assert kit.follow_up(answer, "BYE")[-1].line.startswith("BYE")
+
+
+@pytest.mark.parametrize(("flags", "method"), [("missed", "INVITE"), ("cdr", "INFO")])
+def test_in_dialog_request_changes_extra_fields_only_in_a_cdr(tmp_path, flags, method):
+    text = f"""route {{
+        $acc_extra(method) = $rm;
+        if (loose_route()) $acc_extra(later) = "yes";
+        else {{ record_route(); do_accounting("log", "{flags}"); }}
+        t_relay();
+    }}"""
+    kit = converted_kit(tmp_path, text)
+    answer = kit.answer(kit.request("INVITE", "sip:1@192.0.2.7")[-1], 200)[-1]
+    kit.follow_up(answer, "INFO")
+    record = kit.world.worker.dialog_tracker.match_dialog(answer.message).record()
+    assert build_cdr(record, [b"method", b"later"])["variables"] == {
+        "method": method,
+        "later": "yes",
+    }
 
 
 def test_late_offer_between_two_networks_is_reported(tmp_path):

@@ -133,7 +133,7 @@ def test_media_flags_in_a_variable_are_checked_and_applied(tmp_path, more, is_re
         $var(flags) = $var(flags) + " {more}"; rtpengine_offer("$var(flags)"); t_relay();"""
     made = convert_text(tmp_path, KAMAILIO.format(lines))
     assert (
-        "request.anchor_media(**rtpengine_options(flags))"
+        "anchor_media(request, **rtpengine_options(flags))"
         in made.output_text_by_file_name["routing.py"]
     )
     assert (
@@ -143,16 +143,16 @@ def test_media_flags_in_a_variable_are_checked_and_applied(tmp_path, more, is_re
 
 def test_recording_keeps_the_earlier_media_options(tmp_path):
     lines = 'set_rtpengine_set("2");\nrtpengine_offer("RTP/SAVP");\nstart_recording();\nt_relay();'
-    assert one(tmp_path, lines).split("\n")[:3] == [
+    assert one(tmp_path, lines).split("\n")[-4:-1] == [
         "media_options(request, relay_set=2)",
-        'request.anchor_media(**media_options(request, callee="srtp"))',
-        "request.anchor_media(**media_options(request, record=True))",
+        'anchor_media(request, callee="srtp")',
+        "anchor_media(request, record=True)",
     ]
 
 
 def test_media_is_anchored_only_where_the_script_does_so(tmp_path):
     lines = 'if (nat_uac_test("1")) setflag(5);\nif (isflagset(5)) rtpengine_manage();\nt_relay();'
-    assert "if flag_5:\nrequest.anchor_media()\n" in one(tmp_path, lines)
+    assert "if flag_5:\nanchor_media(request)\n" in one(tmp_path, lines)
 
 
 # -- authentication and authorization -------------------------------------------------------------

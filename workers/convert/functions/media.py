@@ -11,6 +11,7 @@ from workers.convert.functions.messages import (
     set_script_wide_flag,
     warn_if_change_affects_all_branches,
 )
+from workers.convert.functions.rtpengine_flags import possible_relay_options
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
     argument_text,
@@ -20,8 +21,10 @@ from workers.convert.language.arguments import (
     translate_argument_to_str,
 )
 from workers.convert.language.flow_state import Fact
+from workers.convert.language.matching import build_method_test
 from workers.convert.language.outcomes import Outcome, outcome_of_result
 from workers.convert.language.scope import (
+    DEFAULT_ONREPLY_ROUTE_KEY,
     ROUTING_PHASE_BRANCH,
     ROUTING_PHASE_FAILURE,
     ROUTING_PHASE_REPLY,
@@ -29,7 +32,6 @@ from workers.convert.language.scope import (
     TranslationScope,
 )
 from workers.convert.language.variables import (
-    split_format_string,
     translate_interpolated_string,
     translate_variable,
 )
@@ -43,8 +45,8 @@ from workers.convert.output.code import (
     logical_and,
     negate_expression,
 )
-from workers.convert.runtime.messages import rtpengine_options
 from workers.convert.script.grammar import Call
+from workers.convert.script.index import contains_variable
 from workers.convert.script.tokens import parse_script_number
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORD_KEEPING
@@ -53,12 +55,10 @@ _SCRIPT_ANCHORS_MEDIA_FLAG: Final = "the policy calls anchor_media()"
 _SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG: Final = "a test of the body precedes anchor_media()"
 _SCRIPT_ANCHORS_LATE_OFFERS_FLAG: Final = "a reply route anchors late offers"
 _REJECTS_WITHOUT_RELAY_KEY: Final = "the script rejects a call that no media relay accepts"
-_PROFILE_FLAG_PATTERN: Final = re.compile(r"(?<![\w(])S?AVPF?\b|RTP\b.*ICE=")
-# Options that a branch's transport cannot replace, as it does the choice between RTP and WebRTC.
-_NON_DERIVABLE_RELAY_FLAGS_PATTERN: Final = re.compile(
-    r"(?<!TLS/)RTP/SAVP\b|\bSRTP\b|direction=|-iface=|ternal (?:in|ex)ternal|transcode|record-call"
-)
-_RECORDING_OR_RELAY_SET_PATTERN: Final = re.compile(r"start_recording|set_rtp\w+_set|_use_set")
+_OPTIONS_BEYOND_TRANSPORT_FLAG: Final = "a receiver's transport does not imply all media options"
+_UNROUTED_METHOD_FLAG_PREFIX: Final = "relayed without Record-Route or Path: "
+_STATE_CONTACT_HAS_PARAMETER: Final = "the original has added the source address as a parameter"
+_DIALOG_CREATING_METHODS: Final = frozenset({"INVITE", "SUBSCRIBE"})
 # The tests of `nat_test` in runtime/messages.py, by the bits of each module's own flags.
 _NAT_TEST_BITS: Final = {
     "kamailio": (1, 2, 4, 8, 16, 32, 64, 128),
@@ -73,24 +73,6 @@ _NAT_TEST_NAMES: Final = {
     "diff-port-src-via": 16,
     "diff-ip-src-contact": 1024,
     "diff-port-src-contact": 128,
-}
-# Flags of rtpengine that describe what sipherd does anyway, and what each media profile adds.
-_IMPLIED_RTPENGINE_FLAGS: Final = (
-    r"replace-(?:origin|session-connection)|trust-address|sip-source-address|symmetric|force"
-    r"|via-branch=\w+|record-call=(?:off|no)"
-)
-_RTPENGINE_FLAGS_BY_MEDIA_PROFILE: Final = {
-    "": "ice=remove",
-    "rtp": "ice=remove|dtls=off|sdes-off|rtcp-mux[-=]demux",
-    "srtp": "ice=remove|dtls=off|rtcp-mux[-=]demux",
-    "webrtc": "ice=force(?:-relay)?|dtls=passive|sdes-off|rtcp-mux[-=](?:offer|require|accept)",
-}
-# Flags that `rtpengine_options()` understands, by the argument that they must give.
-_FLAG_REGEX_BY_OPTION: Final = {
-    "callee": r"(?:rtp/)?avp|s?rtp|.*rtp/savpf?",
-    "networks": r"(?:direction|in-iface|out-iface)=.+|(?:in|ex)ternal",
-    "codecs": r"(?:codec-)?transcode[=-]\w+|codec-(?:mask|strip)[=-]all",
-    "record": r"record-call(?:=on|=yes)?",
 }
 
 
@@ -116,8 +98,80 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.add_request_facts(Fact.NAT_CONTACT_FIXED)
-    return scope.skip_statement(CONVERSION_BY_FUNCTION_NAME[call.name].sipherd_equivalent)
+    """Translate `fix_nated_contact()` and similar. sipherd keeps the source address in Record-Route
+    or Path, so Contact is changed only for the methods that may be relayed without them.
+    """
+    is_parameter = "alias" in call.name or call.name == "add_rcv_param"
+    scope.add_request_facts(Fact.NAT_CONTACT_FIXED, *[_STATE_CONTACT_HAS_PARAMETER] * is_parameter)
+    message = request_or_reply_variable_name(scope)
+    needed = {
+        *_DIALOG_CREATING_METHODS,
+        *["REGISTER"] * (message == "request" and not is_parameter),
+    }
+    methods = {
+        method
+        for method in needed & scope.flow_state.possible_sip_methods
+        if scope.is_variable_assigned(_UNROUTED_METHOD_FLAG_PREFIX + method)
+    }
+    if not methods or call.name == "add_rcv_param":
+        return scope.skip_statement(CONVERSION_BY_FUNCTION_NAME[call.name].sipherd_equivalent)
+    text = f"fix_nated_contact({message}{', as_alias=True' * is_parameter})"
+    scope.emit_guarded(build_method_test(scope, methods), text)
+    return TRUE_LITERAL
+
+
+def handle_missing_route_headers(scope: TranslationScope) -> None:
+    """Handle a relay of requests that may have neither Record-Route nor Path, although the script
+    uses a feature for which sipherd needs them: NAT traversal or topology hiding.
+    """
+    state = scope.flow_state
+    unrouted = state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+    later_facts: set[str] = set()
+    armed = [*state.facts_with_prefix("branch_route["), *state.facts_with_prefix("onreply_route[")]
+    for key in (*armed, DEFAULT_ONREPLY_ROUTE_KEY):
+        if route := scope.previous_pass_route_summaries.get(key):
+            later_facts |= route.added_request_facts
+            if key.startswith("branch") and (after := route.flow_state_after_return):
+                still_unrouted = after.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+                unrouted &= still_unrouted | ~state.request_types_with_fact(key)
+
+    def methods_with(fact: str, kinds: int) -> set[str]:
+        kinds &= -1 if fact in later_facts else state.request_types_with_fact(fact)
+        return state.restricted_to_request_types(kinds).possible_sip_methods
+
+    without_path = state.request_types_with_fact(Fact.PATH_HEADER_NOT_ADDED)
+    fixed = methods_with(Fact.NAT_CONTACT_FIXED, unrouted) & _DIALOG_CREATING_METHODS
+    without_path &= state.request_types_with_fact(Fact.NAT_CONTACT_FIXED)
+    is_register = "REGISTER" in state.restricted_to_request_types(without_path).possible_sip_methods
+    for method in (*fixed, *["REGISTER"] * is_register):
+        set_script_wide_flag(scope, _UNROUTED_METHOD_FLAG_PREFIX + method)
+    if "REGISTER" in methods_with(_STATE_CONTACT_HAS_PARAMETER, without_path):
+        scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
+    elif is_register and _may_accept_connections(scope):
+        scope.add_report_note("to call a phone over its TCP connection, call request.add_path()")
+    if fixed and scope.script.calls("handle_ruri_alias") and not scope.script.calls("loose_route"):
+        scope.add_report_note("sipherd does not decode ;alias=: call request.record_route()")
+    # topoh and topos leave REGISTER and PUBLISH as they are
+    hidden = state.restricted_to_request_types(unrouted).possible_sip_methods
+    if scope.hides_topology and hidden - {"REGISTER", "PUBLISH"}:
+        scope.add_report_note(
+            "the original also hides the topology of requests that it does not record-route:"
+            " call request.hide_topology() for them"
+        )
+
+
+def _may_accept_connections(scope: TranslationScope) -> bool:
+    """Return False if the script listens only on UDP."""
+    listeners = scope.script.parameter_values("listen") + scope.script.parameter_values("socket")
+    is_udp = bool(listeners) and all(each.lower().startswith("udp:") for each in listeners)
+    return not (is_udp or scope.is_modparam_enabled("disable_tcp"))
+
+
+def _convert_force_rport(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.routing_phase != ROUTING_PHASE_REQUEST:
+        return scope.skip_statement("the address for responses is chosen before this route runs")
+    scope.emit_line("request.force_rport()")
+    return TRUE_LITERAL
 
 
 def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -149,22 +203,32 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
         and "answer" not in call.name
     )
     flags = argument_text(scope, call) if "engine_" in call.name else ""
-    arguments = _media_arguments(scope, flags, is_first_offer and not is_end)
-    arguments += ["record=True"] * ("recording" in call.name)
+    is_recording = "recording" in call.name
+    choices = [{"record": True}] if is_recording else possible_relay_options(scope, flags)
+    is_beyond_transport = any(
+        name != "callee" or value == "srtp" for each in choices for name, value in each.items()
+    )
+    if is_beyond_transport:
+        set_script_wide_flag(scope, _OPTIONS_BEYOND_TRANSPORT_FLAG)
     if is_end or not is_first_offer:
-        return _skip_relay_call_for_subsequent_sdp(scope, call, ", ".join(arguments))
+        return _skip_relay_call_for_subsequent_sdp(scope, call, set().union(*choices))
     set_script_wide_flag(scope, _SCRIPT_ANCHORS_MEDIA_FLAG)
     if scope.may_have_request_fact(STATE_SCRIPT_TESTED_FOR_BODY):
         set_script_wide_flag(scope, _SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG)
     _convert_relay_failure(scope, call)
     if "engine_" not in call.name and "l" in argument_text(scope, call).lower():
         scope.add_report_note("with the flag l, rtpproxy did not anchor a new call")
-    if _RECORDING_OR_RELAY_SET_PATTERN.search(scope.script_text):
-        arguments = [f"**media_options({', '.join(['request', *arguments])})"]
-    if _report_branches_share_media_session(scope, ", ".join(arguments)):
-        scope.emit_line(f"anchor_branch_media({', '.join(['request', *arguments])})")
-    else:
-        scope.emit_line(f"request.anchor_media({', '.join(arguments)})")
+    arguments = [f"{name}={value!r}".replace("'", '"') for name, value in choices[0].items()]
+    if any(choices) and contains_variable(flags) and not is_recording:
+        arguments = [f"**rtpengine_options({translate_interpolated_string(scope, flags).text})"]
+    _report_later_attempt(scope, has_options=any(choices))
+    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_have_request_fact(
+        Fact.MULTIPLE_BRANCHES
+    ):
+        arguments.insert(0, "per_branch=True")
+        if is_beyond_transport:
+            scope.add_report_note("parallel branches all get the media options of the last one")
+    scope.emit_line(f"anchor_media({', '.join(['request', *arguments])})")
     scope.add_request_facts(Fact.DIALOG_TRACKED, _SCRIPT_ANCHORS_MEDIA_FLAG)
     return TRUE_LITERAL
 
@@ -183,29 +247,19 @@ def _convert_relay_failure(scope: TranslationScope, call: Call) -> None:
         scope.add_report_note("if no relay accepts the call, see [media] when_unavailable")
 
 
-def _report_branches_share_media_session(scope: TranslationScope, arguments: str) -> bool:
-    """Note in the conversion report that all branches of a call share one media relay session.
-    Return True if an earlier or parallel branch may use other `anchor_media()` options than this
-    branch.
-    """
-    is_later = scope.may_have_request_fact(Fact.REQUEST_RELAYED)
+def _report_later_attempt(scope: TranslationScope, has_options: bool) -> None:
+    """Report that an attempt after a failover cannot change how the call's media is anchored."""
+    if not scope.may_have_request_fact(Fact.REQUEST_RELAYED):
+        return
     is_branch = scope.routing_phase == ROUTING_PHASE_BRANCH
-    if is_later and (
-        arguments or not (is_branch or scope.may_have_request_fact(_SCRIPT_ANCHORS_MEDIA_FLAG))
-    ):
+    if has_options or not (is_branch or scope.may_have_request_fact(_SCRIPT_ANCHORS_MEDIA_FLAG)):
         scope.add_report_note("a later attempt keeps the first one's media relay and its options")
-    elif is_later:
+    else:
         scope.add_report_note("this is anchored only if the first attempt was", SEVERITY_MINOR)
-    is_parallel = (
-        bool(arguments) and is_branch and scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES)
-    )
-    if is_parallel and _NON_DERIVABLE_RELAY_FLAGS_PATTERN.search(scope.script_text):
-        scope.add_report_note("parallel branches all get the media options of the last one")
-    return is_later or is_parallel
 
 
 def _skip_relay_call_for_subsequent_sdp(
-    scope: TranslationScope, call: Call, arguments: str
+    scope: TranslationScope, call: Call, option_names: set[str]
 ) -> PythonExpression:
     """Handle a call of a media relay function for an SDP answer, an in-dialog offer or a late
     offer. It needs no policy code, because `anchor_media()` on the initial INVITE covers the whole
@@ -217,18 +271,17 @@ def _skip_relay_call_for_subsequent_sdp(
     ):
         is_skipped = scope.is_variable_assigned(_SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG)
         if "offer" in call.name or ("manage" in call.name and is_skipped):
-            patterns = (_NON_DERIVABLE_RELAY_FLAGS_PATTERN, _RECORDING_OR_RELAY_SET_PATTERN)
-            if any(pattern.search(scope.script_text) for pattern in patterns):
+            if scope.is_variable_assigned(_OPTIONS_BEYOND_TRANSPORT_FLAG):
                 text = "for a late offer, call anchor_media() for an INVITE without SDP"
                 scope.add_report_note(text)
             else:
                 set_script_wide_flag(scope, _SCRIPT_ANCHORS_LATE_OFFERS_FLAG)
     if scope.pass_number and not scope.is_variable_assigned(_SCRIPT_ANCHORS_MEDIA_FLAG):
         scope.add_report_note("call anchor_media() for the initial INVITE")
-    elif "recording" in call.name or ("record=" in arguments and "answer" in call.name):
+    elif "recording" in call.name or ("record" in option_names and "answer" in call.name):
         text = "recording must start with the call: anchor_media(record=True)"
         scope.add_report_note(text, SEVERITY_RECORD_KEEPING)
-    elif "codecs=" in arguments:
+    elif "codecs" in option_names:
         scope.add_report_note("only the codecs for the initial INVITE count", SEVERITY_MINOR)
     return scope.skip_statement("the initial INVITE decides how all SDP of a call is anchored")
 
@@ -247,53 +300,9 @@ def emit_anchor_media_for_late_offer(scope: TranslationScope) -> None:
         scope.emit_guarded(test, "request.anchor_media()")
 
 
-def _media_arguments(scope: TranslationScope, flags: str, is_first_offer: bool) -> list[str]:
-    """Translate rtpengine flags into arguments of `anchor_media()`. Flags that have no equivalent
-    are noted in the conversion report.
-    """
-    variables = [item.text for item in split_format_string(flags) if not isinstance(item, str)]
-    pieces = [flags]
-    for variable in variables:  # check all that the script puts into it
-        values = re.findall(rf"{re.escape(variable)}\s*[+:]?=(?![=~])([^;]*);", scope.script_text)
-        pieces += [re.sub(r"[\"'+]", " ", value) for value in values or ["?"]]
-        pieces = [piece.replace(variable, "") for piece in pieces]
-    words = " ".join(pieces)
-    options = rtpengine_options(words)
-    # Flags that only work together must be in one piece, because the others may not be added.
-    known = [
-        pattern
-        for name, pattern in _FLAG_REGEX_BY_OPTION.items()
-        if all(
-            name in rtpengine_options(piece)
-            for piece in pieces
-            if any(re.fullmatch(pattern, flag, re.I) for flag in piece.split())
-        )
-    ]
-    choices = words.split() if variables else [words]
-    profiles = {rtpengine_options(choice).get("callee", "") for choice in choices} - {""} or {""}
-    # A receiver on WebSocket gets WebRTC, whatever the flags are.
-    has_browsers = re.search("websocket|proto_ws", scope.script_text)
-    profiles |= {"webrtc", "rtp"} if has_browsers and (variables or "" in profiles) else set()
-    if has_browsers and is_first_offer and not _PROFILE_FLAG_PATTERN.search(scope.script_text):
-        scope.add_report_note('only WebSocket peers get WebRTC, unless you pass callee="webrtc"')
-    profiles = {"srtp"} if "srtp" in profiles else profiles  # its peers may need ICE
-    known += [_RTPENGINE_FLAGS_BY_MEDIA_PROFILE[profile] for profile in profiles]
-    understood = re.compile("|".join([_IMPLIED_RTPENGINE_FLAGS, *known]), re.I)
-    if unknown := [flag for flag in dict.fromkeys(words.split()) if not understood.fullmatch(flag)]:
-        may_combine = variables and re.search("direction|iface|codec", " ".join(unknown))
-        verb = "may not be" if may_combine else "are not"
-        text = f"rtpengine flags {' '.join(unknown)} {verb} converted: see anchor_media()"
-        scope.add_report_note(text)
-    for key in ("ICE", "DTLS", "record-call"):
-        if len(set(re.findall(rf"(?i)\b{key}=(\S+)", flags))) > 1:
-            scope.add_report_note(f"the rtpengine flags for {key} contradict each other")
-    if variables and is_first_offer and any(map(rtpengine_options, [words, *pieces])):
-        return [f"**rtpengine_options({translate_interpolated_string(scope, flags).text})"]
-    return [f"{name}={value!r}".replace("'", '"') for name, value in options.items()]
-
-
 def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:
     number = as_int(translate_argument(scope, call.arguments[0])).text
+    set_script_wide_flag(scope, _OPTIONS_BEYOND_TRANSPORT_FLAG)
     scope.emit_line(f"media_options(request, relay_set={number})")
     return TRUE_LITERAL
 
@@ -320,6 +329,7 @@ def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
 CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "nat_test": _convert_nat_test,
     "fix_contact": _convert_fix_contact,
+    "force_rport": _convert_force_rport,
     "fix_nated_sdp": _convert_fix_nated_sdp,
     "anchor_media": _convert_anchor_media,
     "media_set": _convert_media_set,

@@ -179,44 +179,59 @@ def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: i
         tests & 2 and message.via_host != source.host
     ):
         return True
+    contact = message.contact_uri if tests & (1 | 128 | 1024) else None
+    host = contact.host if contact else ""
+    hosts = [host] if tests & 1 else []
+    if tests & (4 | 8 | 32):
+        hosts += [message.via_host] * bool(tests & 4) + [source.host] * bool(tests & 32)
+        hosts += re.findall(r"(?m)^c=IN IP4 ([0-9.]+)", message.text) if tests & 8 else []
     private = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/29")
-    contact = message.contact_uri
-    host, port = (contact.host, contact.port) if contact else ("", None)
-    media = re.findall(r"(?m)^c=IN IP4 ([0-9.]+)", message.text) if tests & 8 else []
+    prefixes = ("10.", "172.", "192.168.", "100.", "192.0.0.")  # they spare most of the slow tests
+    for address in hosts:
+        if address.startswith(prefixes) and is_within(address, *private):
+            return True
     return bool(
-        (tests & 1 and is_within(host, *private))
-        or (tests & 4 and is_within(message.via_host, *private))
-        or any(is_within(address, *private) for address in media)
-        or (tests & 32 and is_within(source.host, *private))
-        or (tests & 64 and source.transport in ("ws", "wss"))
-        or (tests & 128 and host and (port or 5060) != source.port)
+        (tests & 64 and source.transport in ("ws", "wss"))
+        or (tests & 128 and contact and host and (contact.port or 5060) != source.port)
         or (tests & 1024 and host and host != source.host)
     )
 
 
+def split_rtpengine_flags(flags: str) -> tuple[dict[str, Any], list[str]]:
+    """Return the arguments of `anchor_media()` for rtpengine's flags, and the remaining flags."""
+    patterns = {
+        "callee": r"(?:transport-protocol=)?((?:UDP/TLS/)?RTP/S?AVPF?|S?RTP|AVPF?)",
+        "networks": r"(?:direction=|in-iface=|out-iface=|(?=(?:in|ex)ternal$))(\S+)",
+        "codecs": r"(?:codec-)?transcode[=-]([A-Za-z\d.-]{1,32}(?:/\d{1,6}){0,2})"
+        r"|codec-(?:mask|strip)[=-](all)|codec-except[=-](telephone-event)",
+        "record": r"(record-call)(?:=on|=yes)?",
+    }
+    words = flags.split()
+    found = {
+        name: [match[match.lastindex or 0] for word in words if (match := re.fullmatch(text, word))]
+        for name, text in patterns.items()
+    }
+    is_secure = has_feedback = False
+    for flag in found["callee"]:  # a later flag overrides an earlier one
+        is_secure = is_secure if flag.startswith("AVP") else "SAVP" in flag or flag == "SRTP"
+        has_feedback = has_feedback if flag.endswith("RTP") else "F" in flag or "TLS" in flag
+    profile = {(False, False): "rtp", (True, False): "srtp", (True, True): "webrtc"}
+    networks = found["networks"][:: -1 if re.search("out-iface.*in-iface", flags) else 1]
+    codecs = [name for name in found["codecs"] if name not in ("all", "telephone-event")]
+    options = {
+        "callee": found["callee"] and profile.get((is_secure, has_feedback)),
+        "networks": len(networks) == 2 and tuple(networks),
+        "codecs": "all" in found["codecs"] and [*dict.fromkeys(codecs)],
+        "record": bool(found["record"]),
+    }
+    options = {name: value for name, value in options.items() if value}
+    converted = "|".join(patterns[name] for name in options)
+    return options, [word for word in words if not re.fullmatch(converted, word)]
+
+
 def rtpengine_options(flags: str) -> dict[str, Any]:
     """Return the arguments of `anchor_media()` for rtpengine's flags."""
-    options: dict[str, Any] = {}
-    profile = None  # the flags apply in order, to the bits 1 (SRTP), 2 (feedback) and 4 (DTLS)
-    whole = {"RTP/AVP": 0, "RTP/SAVP": 1, "RTP/AVPF": 2, "RTP/SAVPF": 3}
-    whole |= {"UDP/TLS/RTP/SAVP": 4, "UDP/TLS/RTP/SAVPF": 6}
-    for flag in flags.upper().replace("TRANSPORT-PROTOCOL=", "").split():
-        bits = profile or 0
-        partial = {"RTP": bits & ~1, "SRTP": bits | 1, "AVP": bits & ~2, "AVPF": bits | 2}
-        profile = (whole | partial).get(flag, profile)
-    if profile is not None and profile != 2:
-        options["callee"] = {0: "rtp", 1: "srtp"}.get(profile, "webrtc")
-    ends = r"(?<!\S)(?:direction=|in-iface=|out-iface=|(?=(?:in|ex)ternal\b))(\S+)"
-    if len(networks := re.findall(ends, flags)) == 2:
-        options["networks"] = tuple(
-            networks[:: -1 if re.search("out-iface.*in-iface", flags) else 1]
-        )
-    codecs = [*dict.fromkeys(re.findall(r"transcode[=-](?!telephone-event)(\w+)", flags))]
-    if codecs and re.search("codec-(mask|strip)[=-]all", flags):
-        options["codecs"] = codecs
-    if re.search(r"record-call(=on|=yes)?(?!\S)", flags, re.I):
-        options["record"] = True
-    return options
+    return split_rtpengine_flags(flags)[0]
 
 
 def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
@@ -227,19 +242,47 @@ def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
     return dict(request.values["media"])
 
 
-def anchor_branch_media(request: sipherd.Request, **options: Any) -> None:
-    """Anchor the media for one branch of a forked call. If the branches ask for different media
-    profiles for the callee, no profile is applied, and each branch's transport decides between
-    WebRTC and plain RTP.
+def anchor_media(request: sipherd.Request, per_branch: bool = False, **options: Any) -> None:
+    """Implement `rtpengine_offer()`. The caller keeps the media profile that it offers, and without
+    `callee=`, a WebRTC offer stays one.
+
+    If the parallel branches (`per_branch`) ask for different profiles, each branch's transport
+    decides between WebRTC and plain RTP.
     """
-    profiles = request.values.setdefault("media profiles", set())
-    profiles.add(options.get("callee"))
-    if len(profiles) > 1:
-        options["callee"] = ""
+    offer = request.body
+    if b"RTP/SAVPF" in offer and b"a=fingerprint" in offer:
+        earlier = None if per_branch else media_options(request).get("callee")
+        options = {"caller": "webrtc", "callee": earlier or "webrtc"} | options
+    elif b" RTP/SAVP " in offer and b" RTP/AVP " not in offer:
+        options["caller"] = "srtp"
+    if per_branch:
+        profiles = request.values.setdefault("media profiles", set())
+        profiles.add(options.get("callee"))
+        options |= {"callee": ""} if len(profiles) > 1 else {}
     try:
-        request.anchor_media(**options)
+        request.anchor_media(**media_options(request, **options))
     except RuntimeError:
         request.log("media is not anchored, because the first attempt was not", level="warning")
+
+
+def fix_nated_contact(message: Any, as_alias: bool = False) -> None:
+    """Write the source address into Contact, as its host and port or as the parameter `alias`.
+    Kamailio changes only the first Contact.
+    """
+    if (source := message.source) is None:
+        return
+    values = message.headers.get_all("Contact", split=True)
+    del message.headers["Contact"]
+    for at, value in enumerate(values):
+        uri = name_addr(value, "uri") or ""
+        if uri.lower().startswith("sip") and not (at and IS_KAMAILIO):
+            new = re.sub(r"(:(?:[^@]*@)?)[^;?]+", rf"\g<1>{source}", uri, count=1)
+            new = re.sub(r";maddr=[^;?]*", "", new)
+            if as_alias:
+                protocol = ("udp", "tcp", "tls", "sctp", "ws", "wss").index(source.transport) + 1
+                new = f"{uri};alias={'~'.join(str(source).rsplit(':', 1))}~{protocol}"
+            value = value.replace(uri, new if "<" in value or not as_alias else f"<{new}>")
+        message.headers.append("Contact", value)
 
 
 def fix_nated_sdp(sdp: sipherd.Sdp, lines: str, address: str) -> None:

@@ -47,8 +47,10 @@ request.headers, request.replace_body() | substitute
     replace replace_all replace_body replace_body_all (*, *)
 request.dialog.set_variable(name, value) | route_parameter
     add_rr_param check_route_param (*)
-sipherd responds to the source address of a party behind NAT | done
-    force_rport add_local_rport
+request.force_rport() | force_rport
+    force_rport
+sipherd sends from the port that its Via names | done
+    add_local_rport
 sipherd remembers the source address of a party behind NAT, and sends requests there | done
     fix_nated_register
 sipherd remembers the source address of a party behind NAT, and sends requests there | fix_contact
