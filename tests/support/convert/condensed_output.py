@@ -8,7 +8,7 @@ from itertools import takewhile
 from pathlib import Path
 from textwrap import wrap
 
-from tests.support.convert.conversion import REFUSAL, convert_text
+from tests.support.convert.conversion import METHOD_CHECK, REFUSAL, convert_text
 from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
 BOILERPLATE = (  # boilerplate present in every conversion
@@ -57,7 +57,7 @@ def condensed_output(directory: Path, title: str, lines: str, width: int = WIDTH
         "",
         policy,
     )
-    for text in (*BOILERPLATE, REFUSAL, *SOURCE_BY_HELPER_FUNCTION.values()):
+    for text in (*BOILERPLATE, METHOD_CHECK, REFUSAL, *SOURCE_BY_HELPER_FUNCTION.values()):
         settings, policy = settings.replace(text, ""), policy.replace(text.strip("\n"), "")
     policy = re.sub(r'async def on_request.*\n    """The main route."""\n', "", policy)
     policy = re.sub(r": sipherd\.Re\w+|(?<=\)) -> None", "", policy)
