@@ -243,12 +243,10 @@ class QuotaAllocator:
             return changed
         releases_channels = new_local_quota < local_quota.quota
         apply_local_quota(gateway_name, local_quota, new_local_quota)
-        return (
-            self._recompute_gateway_quotas(
-                gateway_name, peer_groups, local_quota, apply_local_quota
-            )
-            if releases_channels
-            else changed
+        if not releases_channels:
+            return changed
+        return self._recompute_gateway_quotas(
+            gateway_name, peer_groups, local_quota, apply_local_quota
         )
 
     def _evenly_split_quota(self, limit: int, peer: int) -> int:

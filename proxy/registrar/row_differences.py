@@ -133,17 +133,7 @@ def compute_row_changes(
     if default_domain and domain == default_domain:
         for row in rows:
             row["domain"] = None
-    deleted = {
-        identity: version
-        for identity, version in versions.items()
-        if identity not in binding_by_id or version > binding_by_id[identity].replication_version
-    }
-    for item in removed:
-        possible_ids = [contact_id(name, item.contact), legacy_contact_id(key, item.contact)]
-        removed_ids = list(deleted) if is_wildcard_tombstone(item) else possible_ids
-        for identity in removed_ids:
-            if identity not in binding_by_id and item.contact:
-                deleted[identity] = max(item.replication_version, deleted.get(identity, 0))
+    deleted = _rows_to_delete(key, name, versions, binding_by_id, removed)
     new_rows = [(identity, item.replication_version) for identity, item in binding_by_id.items()]
     removal_version = max([item.replication_version for item in tombstones], default=0)
     return RowChanges(
@@ -152,6 +142,32 @@ def compute_row_changes(
         removed,
         make_known_rows(new_rows, 0, removal_version) if new_rows or tombstones else None,
     )
+
+
+def _rows_to_delete(
+    key: bytes,
+    name: bytes,
+    version_by_row_id: dict[int, int],
+    binding_by_id: dict[int, Binding],
+    removed: list[Binding],
+) -> dict[int, int]:
+    """Return the IDs of the `location` rows to delete, each with the highest version to delete.
+
+    `name` is the part of the AoR `key` from which row IDs are computed. `binding_by_id` has the
+    live bindings, and `removed` the tombstones that the database has not seen yet.
+    """
+    deleted = {
+        identity: version
+        for identity, version in version_by_row_id.items()
+        if identity not in binding_by_id or version > binding_by_id[identity].replication_version
+    }
+    for item in removed:
+        possible_ids = [contact_id(name, item.contact), legacy_contact_id(key, item.contact)]
+        removed_ids = list(deleted) if is_wildcard_tombstone(item) else possible_ids
+        for identity in removed_ids:
+            if identity not in binding_by_id and item.contact:
+                deleted[identity] = max(item.replication_version, deleted.get(identity, 0))
+    return deleted
 
 
 def tombstone_removes_binding(tombstone: Binding, binding: Binding) -> bool:

@@ -74,6 +74,6 @@ class TracedMessageRecorder:
         except (ShmError, OSError) as error:
             self._has_file_error = True
             self._process_context.log.warning("cannot store traced messages", reason=error)
-            # ShmRefused: a previous tracer still owns the file
+            # ShmUnavailable: a previous tracer still owns the file
             if not isinstance(error, ShmUnavailable):
                 self._trace_file_path.unlink(missing_ok=True)

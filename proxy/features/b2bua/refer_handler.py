@@ -167,14 +167,11 @@ class AcceptedTransfer:
         The INVITE is handled as an instance of `request_class`. Nothing is sent if this transfer
         has already made such a call and that call has ended.
         """
-        bridge_manager = self.transfer_handler.bridge_manager
-        transfer_state = self.transfer_state
-        worker = self.transfer_handler.worker
+        handler, transfer_state = self.transfer_handler, self.transfer_state
+        bridge_manager, worker = handler.bridge_manager, handler.worker
         tag = _local_tag_from_refer(worker, b"music", parse(transfer_state.refer_request))
-        key = transfer_state.moh_call_key or derive_new_dialog_key(
-            self.transfer_handler.dialog_key, tag
-        )
-        dialog = bridge_manager.load_dialog(self.transfer_handler.dialog_key)
+        key = transfer_state.moh_call_key or derive_new_dialog_key(handler.dialog_key, tag)
+        dialog = bridge_manager.load_dialog(handler.dialog_key)
         stored_call = bridge_manager.load_dialog(key)
         transferee = None if dialog is None else endpoint_of_transferee(dialog, transfer_state)
         transferee_call = (
@@ -187,15 +184,15 @@ class AcceptedTransfer:
             or transfer_state.step != STEP_CALLING_TARGET
         ):
             return
-        music_on_hold = MusicOnHold(self.transfer_handler, transferee, key)
+        music_on_hold = MusicOnHold(handler, transferee, key)
         if stored_call is not None and stored_call.state > DialogState.CONFIRMED_NA:
             # the server rejected the call, and the worker crashed before handling that
             if not transfer_state.moh_reinvite_cseq:
                 music_on_hold.skip_media_server()
             return
-        self.transfer_handler.set_fields_in_transfer_state(moh_call_key=key)
+        handler.set_fields_in_transfer_state(moh_call_key=key)
         record = transferee_call.record()
-        self.transfer_handler.music_on_hold = music_on_hold
+        handler.music_on_hold = music_on_hold
 
         def invite_media_server(offer: bytes) -> None:
             music_invite = _build_transfer_invite(
@@ -213,9 +210,7 @@ class AcceptedTransfer:
             bridge_manager.channel_to_own_policy.inject_request(
                 call, self.transferee_address, music_on_hold.on_response
             )
-            _track_transfer_call(
-                call, transfer_state, self.billed_user, self.transfer_handler.dialog_key
-            )
+            _track_transfer_call(call, transfer_state, self.billed_user, handler.dialog_key)
             call.relay_state.topology_hiding_state = _inherited_topology_hiding(record, transferee)
             call.run(_relay_to_request_uri)
 

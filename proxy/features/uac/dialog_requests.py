@@ -520,10 +520,8 @@ class InDialogSender:
         """Send an in-dialog request, unless the same request already awaits a response.
 
         The request goes to the caller if `to_caller` is True, and otherwise to the callee of `leg`.
-
-        When the final response arrives, it is first passed to `on_response`, with any changes that
-        topology hiding made to its tags and CSeq undone. `on_status` is then called with the status
-        code.
+        The final response is passed to `on_response`, with the changes of topology hiding to its
+        tags and CSeq undone. `on_status` is then called with its status code.
         """
         if not to_caller and is_leg_answered_by_server(record, leg):
             self._deliver_to_local_uas(record, leg, method, cseq, on_status, content, on_response)
@@ -643,10 +641,8 @@ class InDialogSender:
         identifies the dialog and `tag` its callee leg. An OPTIONS ping is not resent, because the
         challenge already shows that the gateway is up.
         """
-        gateways, dialog = (
-            self.worker.features.get(Gateways),
-            self._load_dialog_owned_by_this_node(key),
-        )
+        gateways = self.worker.features.get(Gateways)
+        dialog = self._load_dialog_owned_by_this_node(key)
         if gateways is None or dialog is None or method == "OPTIONS":
             return False
         listener: Address = self.worker.server_identity.listeners[client.listener]

@@ -473,17 +473,11 @@ def test_write_blocked_by_busy_lock_is_retried(trackers):
     assert (other.state, trackers.count("dialog:failed_dialogs")) == (DialogState.DELETED, 1)
     dialog, store.next_commit_retry_at = trackers.create(3), 0.0
     stripe = table.hash_key(dialog.key) & table.lock_stripe_mask
-    blocked(
-        lambda: dialog.end(
-            DialogEvent.ENDED_BY_SERVER,
-            EndReason.MI_TERMINATION,
-            487,
-            dialog_layout.BYE_PENDING_FLAGS,
-        )
-    )
+    flags = dialog_layout.BYE_PENDING_FLAGS
+    blocked(lambda: dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 487, flags))
     record = dialog.record()
     assert (record.end_reason_text, record.end_code) == ("MI Termination", 487)
-    assert record.flags == dialog_layout.BYE_PENDING_FLAGS
+    assert record.flags == flags
     assert trackers.count("sipherd:lock_timeouts") == 12
 
 
