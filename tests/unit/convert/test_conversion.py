@@ -227,7 +227,7 @@ def test_rtpengine_codec_flags_are_converted(tmp_path, flags, ours, decisions):
         tmp_path,
         ROUTE.format(f'if (!is_method("INVITE") || has_totag()) exit;\nrecord_route();{offer}'),
     )
-    assert f"request.anchor_media({ours})" in body(made)
+    assert f"anchor_media(request{ours and ', '}{ours})" in body(made)
     assert (
         len(
             [

@@ -14,7 +14,10 @@ from workers.convert.functions.destinations import (
     report_that_ack_ignores_destination,
 )
 from workers.convert.functions.dialogs import emit_cdr_fields
-from workers.convert.functions.media import emit_anchor_media_for_late_offer
+from workers.convert.functions.media import (
+    emit_anchor_media_for_late_offer,
+    handle_missing_route_headers,
+)
 from workers.convert.functions.messages import build_out_of_dialog_condition
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
@@ -62,7 +65,6 @@ from workers.convert.output.layout import IfNode
 from workers.convert.script.grammar import Call, IfStatement, format_expression
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
-_DIALOG_CREATING_METHODS: Final = {"INVITE", "SUBSCRIBE"}
 _CODE_FOR_FAILED_RELAY_RESULT: Final = 'request.values["failure"]'
 _CODE_FOR_FAILED_RELAY_STATUS: Final = "failure_status(request)"
 _NO_RESPONSE_REPORT_TEXT: Final = "there is no response at this point"
@@ -116,7 +118,7 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         for kind in _ARMED_ROUTE_KEY_BY_ROUTE_TYPE
     }
     _report_t_relay_differences(scope, armed["failure_route"])
-    _report_missing_route_headers(scope)
+    handle_missing_route_headers(scope)
     if call.name == "forward" and (
         any(armed.values()) or scope.routing_phase == ROUTING_PHASE_FAILURE
     ):
@@ -224,50 +226,6 @@ def _ignores_failure_responses(node: object) -> bool:
     if isinstance(node, IfNode) and not node.else_body:
         return bool(re.fullmatch(r"reply\.status (?:< 300|== [12]\d\d)", node.test.text))
     return getattr(node, "text", "").startswith("request.log(")
-
-
-def _report_missing_route_headers(scope: TranslationScope) -> None:
-    """Add report notes if the request may be relayed without Record-Route or Path although the
-    script uses a feature that needs the header in sipherd, such as NAT handling or dialog tracking.
-    """
-    path = scope.flow_state
-    unrouted = path.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
-    later_facts: set[str] = set()
-    armed = [*path.facts_with_prefix("branch_route["), *path.facts_with_prefix("onreply_route[")]
-    for key in (*armed, DEFAULT_ONREPLY_ROUTE_KEY):
-        if route := scope.previous_pass_route_summaries.get(key):
-            later_facts |= route.added_request_facts
-            if key.startswith("branch") and route.flow_state_after_return:
-                after = route.flow_state_after_return.request_types_with_fact(
-                    Fact.NOT_RECORD_ROUTED
-                )
-                unrouted &= after | ~path.request_types_with_fact(key)
-
-    def unrouted_methods(fact: Fact) -> set[str]:
-        kinds = -1 if fact in later_facts else path.request_types_with_fact(fact)
-        return path.restricted_to_request_types(unrouted & kinds).possible_sip_methods
-
-    nat_fixed = path.restricted_to_request_types(
-        path.request_types_with_fact(Fact.NAT_CONTACT_FIXED)
-    )
-    without_path = nat_fixed.request_types_with_fact(Fact.PATH_HEADER_NOT_ADDED)
-    if "REGISTER" in path.restricted_to_request_types(without_path).possible_sip_methods:
-        scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
-    fixed_methods = unrouted_methods(Fact.NAT_CONTACT_FIXED) & _DIALOG_CREATING_METHODS
-    if methods := " and ".join(sorted(fixed_methods)):
-        scope.add_report_note(f"Contact stays as it is: call request.record_route() for {methods}")
-    if "INVITE" in unrouted_methods(Fact.DIALOG_TRACKED):
-        text = "sipherd adds Record-Route to every call that it tracks or anchors"
-        scope.add_report_note(text, SEVERITY_MINOR)
-    # topoh and topos leave REGISTER and PUBLISH as they are
-    if (
-        path.restricted_to_request_types(unrouted).possible_sip_methods - {"REGISTER", "PUBLISH"}
-        and scope.hides_topology
-    ):
-        scope.add_report_note(
-            "the original also hides the topology of requests that it does not record-route:"
-            " call request.hide_topology() for them"
-        )
 
 
 def default_relay_options(scope: TranslationScope) -> dict[str, float]:

@@ -141,7 +141,12 @@ class PolicyBuilder:
             main.code_nodes.insert(
                 0, _build_conditional_exit("not request.method.isupper()", "request.reply(501)")
             )
-        if "request.b2bua()" in text:
+        # A script that never record-routes does not expect the in-dialog requests of tracked calls.
+        expects_dialogs = self.translator.script.calls_matching(
+            "loose_route.*|record_route.*|topology_hiding.*|match_dialog"
+        )
+        tracks_calls = re.search("anchor_media|create_dialog|set_dialog_|join_profile", text)
+        if "request.b2bua()" in text or (tracks_calls and not expects_dialogs):
             main.code_nodes.insert(
                 0, _build_conditional_exit("request.came_by_our_route", "request.relay()")
             )
