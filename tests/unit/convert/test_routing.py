@@ -8,7 +8,6 @@ from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import call, converted_kit
 
 KAMAILIO = "#!KAMAILIO\nlisten=127.0.0.1:5060\n" + ROUTE
-SAVE = 'save("location");'
 
 
 def test_register_for_a_pbx_has_its_own_contact_and_to(tmp_path):
@@ -40,19 +39,6 @@ def test_host_and_port_keep_the_transport_of_the_request(tmp_path, function):
         '"sip:192.0.2.20:5060;transport=" + request.transport'
         in result.output_text_by_file_name["routing.py"]
     )
-
-
-@pytest.mark.parametrize(
-    ("script", "is_reported"),
-    [
-        (ROUTE.format(SAVE), True),
-        (ROUTE.format(f"if (uri == myself) {SAVE}"), False),
-        ('alias="example.com"\n' + ROUTE.format(SAVE), False),
-    ],
-)
-def test_registrar_without_known_domains_is_reported(tmp_path, script, is_reported):
-    report = convert_text(tmp_path, script).output_text_by_file_name["convert.txt"]
-    assert ("registers any domain" in report) == is_reported
 
 
 @pytest.mark.parametrize(("test", "is_reported"), [("[12]..", False), ("[1-4]..", True)])

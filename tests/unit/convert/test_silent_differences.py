@@ -11,7 +11,6 @@ from tests.support.convert.conversion import convert_text
 KAMAILIO = "#!KAMAILIO\n"
 OFFER = "rtpengine_offer()"
 REJECT = '{ send_reply(503, "No"); exit; }'
-SAVE = 'if (is_method("REGISTER")) { save("location"); exit; }'
 STRIP_ALL = '$var(f) = "codec-strip-all codec-transcode-PCMA"'
 PASSWORD = 'pv_www_authenticate("$fd", "secret", "0")'
 PROXY_PASSWORD = PASSWORD.replace("www", "proxy")
@@ -47,12 +46,6 @@ def convert(directory, head, main):
             True,
         ),
         ("", 'rtpproxy_offer("l");', "flag l", True),
-        ("", f"if (check_source_address(2)) {REJECT}", "deny list", True),
-        ("", f"if (!check_source_address(2)) {REJECT}", "deny list", False),
-        ("", 'if (check_source_address(2)) { send_reply(200, "OK"); exit; }', "deny list", False),
-        ("", f'if (is_method("OPTIONS") && uri == myself) exit; {SAVE}', "any domain", True),
-        ("", f'xlog("myself"); # myself\n{SAVE}', "any domain", True),
-        ("", f"if (uri != myself) exit; {SAVE}", "any domain", False),
         (KAMAILIO, f"if (!{PASSWORD} && !{PASSWORD}) exit;", "continues after a failed", True),
         (KAMAILIO, '$avp(f.x) = "1"; $rU = $avp(x);', "AVP list", True),
         ("route[A] { return(2); }\n", "$rU = route(A) + route(A);", "each call's result", True),

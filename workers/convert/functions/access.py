@@ -194,7 +194,6 @@ def _convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpres
 
 def _convert_local_domain_check(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `is_myself("$rd")`, and the domain module's `is_from_local()` and similar."""
-    scope.add_request_facts(Fact.DOMAIN_TESTED)
     text = {"is_uri_host_local": "$rd", "is_from_local": "$fd"}.get(call.name)
     if text:
         host = as_str(translate_variable(scope, text)).text

@@ -158,15 +158,6 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_script_function_call(
             scope, call, "request.save() works on the request, and always responds"
         )
-    tested = scope.flow_state.request_types_with_fact(Fact.DOMAIN_TESTED)
-    is_tested = (
-        "REGISTER" in scope.flow_state.restricted_to_request_types(tested).possible_sip_methods
-    )
-    if not is_tested and not scope.modparam("alias"):
-        scope.add_report_note(
-            "the original registers any domain, sipherd only its own:"
-            " add the host names and public addresses that phones use to [node] domains"
-        )
     if len({each.arguments for each in scope.script.calls("save")}) > 1:
         text = "sipherd has one location table, and one set of [registrar] options for all calls"
         scope.add_report_note(text)

@@ -55,7 +55,6 @@ class Fact(StrEnum):
     PATH_HEADER_NOT_ADDED = "the script has not added a Path header"
     DIALOG_TRACKED = "the policy tracks the call, and so record-routes it"
     NEXT_HOP_FROM_LOOSE_ROUTE = "loose_route() has made a further Route the next hop"
-    DOMAIN_TESTED = "the script has tested whether a domain is local"
     MSG_APPLY_CHANGES_CALLED = "msg_apply_changes() has run"
 
 
