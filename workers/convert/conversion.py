@@ -15,7 +15,7 @@ from workers.convert.language.idioms import (
     severity_of_unconverted_route,
     walk_statements,
 )
-from workers.convert.language.passes import searchable_text, translate_routes
+from workers.convert.language.passes import translate_routes
 from workers.convert.language.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.output.policy import PolicyBuilder
 from workers.convert.output.report import (
@@ -135,7 +135,8 @@ def _list_problems_without_script_line(settings: SettingsBuilder, policy: str) -
         gaps.append(NOTE_NO_DATABASE)
     if settings.is_kamailio and re.search(r"(?i)sql_query\(\s*.*\b(?:location|dialog)\b", policy):
         gaps.append("Change the SQL queries of location or dialog: sipherd writes neither table.")
-    destinations = settings.route_blocks_source + settings.render_toml("")
+    relays = [call.name for call in settings.script.calls_matching(".*relay_to_tls")]
+    destinations = " ".join([*settings.script.strings, *relays, settings.render_toml("")])
     calls_over_tls = re.search(r"(?i)transport=tls|sips:|relay_to_tls", destinations)
     if calls_over_tls and settings.is_kamailio and settings.get_setting("tls", "verify_servers"):
         gaps.append("Check the TLS destinations: their certificates must now name their hosts.")
@@ -181,9 +182,7 @@ def _convert(
         report, preprocessor.defines, script.parent, preprocessor.is_kamailio, interfaces
     )
     settings.script = script_index
-    routes = (preprocessor.lines[block.first_line : block.last_line + 1] for block in parsed.blocks)
-    routes_text = searchable_text([line for lines in routes for line in lines], {})
-    settings.convert_global_settings(parsed.settings, routes_text)
+    settings.convert_global_settings(parsed.settings)
     translator, route_report = translate_routes(
         parsed.blocks,
         preprocessor.lines,

@@ -75,6 +75,7 @@ class ScriptIndex:
 
     Attributes:
         modules: The names of the loaded modules, without directory and ".so".
+        has_myself: True if a route has the keyword `myself`.
         strings: The string literals in the routes, except log messages and the regular expressions
             of `=~` and `!~`.
         patterns: Those regular expressions.
@@ -83,6 +84,7 @@ class ScriptIndex:
     def __init__(self, parsed: ParsedScript) -> None:
         self.defines = parsed.source.defines
         self.modules: set[str] = set()
+        self.has_myself = False
         self.strings: list[str] = []
         self.patterns: list[str] = []
         self._values_by_parameter: dict[str, list[str]] = {}
@@ -208,6 +210,7 @@ class ScriptIndex:
         else:
             text = expression_text(value, self.defines)
             self._add_reads(text, use)
+            self.has_myself |= value.text == "myself"
             if self.defines.get(value.text, value.text).lstrip()[:1] in ("'", '"'):
                 self.strings.append(text)
 

@@ -69,7 +69,6 @@ class SettingsBuilder:
         self.defines = defines
         self.script_directory = script_directory
         self.is_kamailio = is_kamailio
-        self.route_blocks_source = ""
         # function names, also as `name()` if called without arguments, and `myself`
         self._used_words: set[str] = set()
         self._reason_against_review = ""  # why the current setting is no line to decide
@@ -96,9 +95,8 @@ class SettingsBuilder:
 
     # -- reading ------------------------------------------------------------------------------
 
-    def convert_global_settings(self, settings: list[GlobalSetting], routes_text: str) -> None:
+    def convert_global_settings(self, settings: list[GlobalSetting]) -> None:
         """Convert core settings, modules and their parameters, and report each line's result."""
-        self.route_blocks_source = routes_text
         self.parsed_script_settings = [
             (setting, name, normalize_bool_or_hex_setting(value))
             for setting in settings
@@ -108,7 +106,7 @@ class SettingsBuilder:
         self.listeners = self.get_all_script_setting_values(
             "listen"
         ) + self.get_all_script_setting_values("socket")
-        self._used_words = {*re.findall("myself", routes_text)}
+        self._used_words = {"myself"} if self.script.has_myself else set()
         for call in self.script.calls_matching(".*"):
             self._used_words |= {call.name, call.name + "()" * (not any(call.arguments))}
         for name, value in self.script_setting_values.items():
