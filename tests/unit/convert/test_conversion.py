@@ -274,6 +274,13 @@ def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
     }
 
 
+def test_startup_route_that_must_run_only_once_is_reported(tmp_path):
+    startup = 'event_route[htable:mod-init] { sql_query("cb", "DELETE FROM desk"); }'
+    script = TABLE_AND_DATABASE + ROUTE.format("t_relay();") + startup
+    entry = convert_text(tmp_path, script, "kamailio.cfg").line_reports[-1].report_entry
+    assert (entry.severity, "again after a reload" in entry.explanation) == ("calls", True)
+
+
 def test_timer_route_keeps_variables_and_calls_routes(tmp_path):
     script = f"""{TABLE_AND_DATABASE}{ROUTE.format("t_relay();")}
         onreply_route {{ unknown_function(); }}

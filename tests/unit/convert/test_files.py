@@ -22,11 +22,12 @@ from tests.support.convert.condensed_output import (
     section_of,
     statements,
 )
-from tests.support.convert.conversion import REFUSAL, convert_text, lint_errors
+from tests.support.convert.conversion import METHOD_CHECK, REFUSAL, convert_text, lint_errors
 from tests.support.recorded import recorded, sections
 from workers.convert.conversion import (
     NOTE_NO_LISTEN_ADDRESS,
     NOTE_PRELOADED_ROUTE,
+    NOTE_SERVER_GUESSED,
     NOTE_UNCONVERTED_STATEMENTS,
 )
 from workers.convert.output.report import POINTER_TO_DIFFERENCES_DOC
@@ -69,6 +70,8 @@ def shown(directory: Path, title: str, files: str) -> str:
         NOTE_NO_LISTEN_ADDRESS,
         NOTE_UNCONVERTED_STATEMENTS,
         NOTE_PRELOADED_ROUTE,
+        NOTE_SERVER_GUESSED,
+        METHOD_CHECK,
         POINTER_TO_DIFFERENCES_DOC,
     )
     for usual in (*BOILERPLATE, REFUSAL, *remarks, *SOURCE_BY_HELPER_FUNCTION.values()):

@@ -22,7 +22,7 @@ from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 from workers.convert.script.grammar import GlobalSetting, RouteBlock
 from workers.convert.script.index import ScriptIndex
 from workers.convert.script.reading import SourceLine
-from workers.convert.tables.mappings import SEVERITY_MINOR, split_words
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, split_words
 
 
 class PeriodicRoute(NamedTuple):
@@ -103,9 +103,10 @@ def build_periodic_functions(
             (first, last, converted if entry.verdict == VERDICT_CONVERTED else entry)
             for first, last, entry in own_report.verdicts_with_line_ranges
         ]
-        if not seconds and ".table(" in body:
-            row = block.first_line
-            report.record_verdict(row, row, VERDICT_NEEDS_DECISION, _RERUN_NOTE, SEVERITY_MINOR)
+        is_sensitive = re.search(r"\bawait |\.increment\(|add_to_entry\(|\.send_request\(", body)
+        if not seconds and (is_sensitive or ".table(" in body):
+            row, severity = block.first_line, SEVERITY_ROUTING if is_sensitive else SEVERITY_MINOR
+            report.record_verdict(row, row, VERDICT_NEEDS_DECISION, _ON_START_NOTE, severity)
         yield (
             f"\n@sipherd.{f'every({seconds})' if seconds else 'on_start'}\n"
             f"async def {name}(server: sipherd.Server) -> None:\n"
@@ -113,7 +114,9 @@ def build_periodic_functions(
         )
 
 
-_RERUN_NOTE: Final = "on_start also runs after a reload, and then sets these table entries again"
+_ON_START_NOTE: Final = (
+    "on_start runs in each worker and again after a reload, and requests do not wait for it"
+)
 _REQUEST_IDENTIFIER_PATTERN: Final = re.compile(
     rf"({STRING_LITERAL_REGEX}|#.*)|(?<![.\w])request\b"
 )
