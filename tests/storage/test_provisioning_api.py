@@ -306,3 +306,20 @@ def test_every_database_is_written_or_none(start, rows, mariadb):
     assert_problem(api.request("DELETE", ALICE), 503)
     assert rows("SELECT username FROM subscriber") == [{"username": "alice"}]
     api.request_and_assert_status(200, "GET", ALICE)
+
+
+@only_on("sqlite")
+def test_error_counts_a_standby_when_it_names_the_databases(make_node, url, mariadb, tmp_path):
+    create_tables(third := f"sqlite:///{tmp_path}/third.db")
+    with closing(sqlite3.connect(tmp_path / "third.db")) as database:
+        database.execute(
+            "CREATE TRIGGER deny BEFORE INSERT ON subscriber BEGIN SELECT RAISE(ABORT, 'no'); END"
+        )
+    standby = mariadb.prepare_empty_database("standby_api")
+    mariadb.execute_sql("SET GLOBAL read_only = 1")
+    try:
+        api = start_api_node(make_node(""), [standby, url, third])
+        reply = api.request("PUT", ALICE, {"password": SECRET})
+    finally:
+        mariadb.execute_sql("SET GLOBAL read_only = 0")
+    assert reply.body["detail"].startswith("Stored in database 1, but database 2 rejected it")

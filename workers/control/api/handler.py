@@ -170,16 +170,21 @@ class RequestHandler:
         URL, if it has one.
         """
         changes, results = ChangedRecords(), list[WriteResult]()
+        # A standby gets the changes from its primary.
+        numbers = [number for number, item in enumerate(self._databases) if not item.is_standby()]
         try:
-            self._store_in_all_databases(write, record_id, changes, results)
+            databases = [self._databases[number] for number in numbers]
+            self._store_in_all_databases(databases, write, record_id, changes, results)
         except DatabaseUnavailable:
-            detail = f"Database {len(results)} is unavailable or read-only. Repeat the request."
+            failed = numbers[len(results)] if numbers else 0
+            detail = f"Database {failed} is unavailable or read-only. Repeat the request."
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
         except Problem as problem:
             if not results:
                 raise
-            detail = f"Stored in database 0, but database {len(results)} rejected it: {problem}"
-            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
+            failed = numbers[len(results)]
+            detail = f"Stored in database {numbers[0]}, but database {failed} rejected it"
+            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, f"{detail}: {problem}") from None
         finally:
             if results:
                 self._process_context.log.info(
@@ -194,20 +199,18 @@ class RequestHandler:
 
     def _store_in_all_databases(
         self,
+        databases: list[Database],
         write: WriteRequest,
         record_id: str,
         changes: ChangedRecords,
         results: list[WriteResult],
     ) -> None:
-        """Execute a provisioning write on every database that is not a standby, in one transaction
-        each.
+        """Execute a provisioning write on each of `databases`, in one transaction each.
 
         `changes` collects the changed records, and `results` gets one entry per committed
         transaction. They are output arguments so that the caller still has them if a later database
         fails.
         """
-        # A standby gets the changes from its primary.
-        databases = [item for item in self._databases if not item.is_standby()]
         if not databases:
             raise DatabaseUnavailable
         for number, database in enumerate(self._databases[1:], 1):
