@@ -83,10 +83,9 @@ def registrar_options(config: Config, host_names: Sequence[bytes] = ()) -> dict[
     These are the `[registrar]` settings, the node ID, and the push and replication options.
     `host_names` are this machine's host names.
     """
-    options = dict(config.registrar)
-    wildcard = [ANY_HOST] if options.pop("any_domain") else []
+    wildcard = [ANY_HOST] if config.registrar.any_domain else []
     return {
-        **options,
+        **{name: value for name, value in config.registrar if name != "any_domain"},
         "hosts": [*host_names, *wildcard],
         "use_domain": config.is_domain_part_of_user_identity,
         "tag": config.location.sharing_tag.encode(),
