@@ -243,3 +243,4 @@ def test_100_trying_of_the_script_is_sent_once(tmp_path, method):
     kit = converted_kit(tmp_path, ROUTE.format('send_reply(100, "Trying"); t_relay();'))
     sent = kit.request(method, "sip:192.0.2.7") + kit.advance(0.3)
     assert [each.line for each in sent].count("100 Trying") == 1
+    assert f"{method} sip:192.0.2.7" in [each.line for each in sent]

@@ -163,7 +163,22 @@ def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) 
     if scope.may_have_request_fact(Fact.GATEWAY_SELECTED):
         return f"await relay(request{option})"
     has_options = scope.may_have_request_fact(Fact.NEXT_HOP_SET) or default_relay_options(scope)
-    return f"relay(request{option})" if has_options else f"request.relay({option[2:]})"
+    if has_options or (not next_hop and _may_maddr_bypass_host_check(scope)):
+        return f"relay(request{option})"
+    return f"request.relay({option[2:]})"
+
+
+def _may_maddr_bypass_host_check(scope: TranslationScope) -> bool:
+    """Return True if a Kamailio script may allow a request because of its Request-URI's host.
+    `request.relay()` would send it to the URI's `maddr` instead, which Kamailio ignores.
+    """
+    script = scope.script
+    is_checked = (
+        script.patterns  # as in `uri =~ "@pbx"`
+        or script.reads("rd", "ru", "ruri", "od", "ou", with_logs=False)
+        or script.calls("is_uri_host_local")
+    )
+    return scope.is_kamailio and not scope.flow_state.in_dialog and bool(is_checked)
 
 
 def _emit_preloaded_route_removal(scope: TranslationScope) -> None:

@@ -150,14 +150,15 @@ def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `save("location")`, which also sends the response."""
+    """Translate `save("location")`, which also sends the response unless a flag disables that."""
     flags = argument_text(scope, call, 1)
     number = int(flags, 16) if re.fullmatch("(?:0x)?[0-9]+", flags) else 0
     is_silent = "no-reply" in flags or ("r" in flags and "-" not in flags) or number & 2
-    if scope.routing_phase != ROUTING_PHASE_REQUEST or is_silent:
-        return reject_script_function_call(
-            scope, call, "request.save() works on the request, and always responds"
-        )
+    if scope.routing_phase != ROUTING_PHASE_REQUEST:
+        return reject_script_function_call(scope, call, "save() works only in the request route")
+    if argument_text(scope, call) != "location" and scope.is_modparam_enabled("usrloc.db_mode"):
+        text = "only the table location is read, so these phones must register again at the cutover"
+        scope.add_report_note(text, SEVERITY_MINOR)
     if len({each.arguments for each in scope.script.calls("save")}) > 1:
         text = "sipherd has one location table, and one set of [registrar] options for all calls"
         scope.add_report_note(text)
@@ -172,8 +173,13 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.constants["[registrar] path_mode"] = f'"{mode}"'
     report_ignored_message_edits(scope, call)
     report_ignored_auth_failure(scope)
-    scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
-    return build_registrar_save_call(scope)
+    code = build_registrar_save_call(scope)
+    if not is_silent:
+        scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+        return code
+    if code.text != "request.save()":
+        scope.add_report_note("without a response, save() stores no branch flag but the NAT flag")
+    return PythonExpression("request.save(respond=False)", BOOL_TYPE)
 
 
 def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -220,7 +220,8 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
     destination is a gateway, the request is only sent once the returned object is awaited.
     """
     values, socket = request.values, request.values.get("socket")
-    destination, options = values.get("destination"), values.get("relay_options", RELAY_OPTIONS)
+    destination: Any = values.get("destination")
+    options = values.get("relay_options", RELAY_OPTIONS)
     if options and request.method != "INVITE":  # fr_timer limits the whole transaction
         options = options | {"timeout": options.get("response_timeout")}
     if isinstance(destination, sipherd.Target) or targets or "branches" in values:
@@ -233,6 +234,9 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
         resource = values.get("resource", "") if values.get("destination") else ""
         return request.relay_to(destination, resource=resource, **options)
     next_hop = next_hop or getattr(destination, "uri", destination) or None
+    is_routed_by_uri = not (next_hop or request.in_dialog or request.has_route)
+    if IS_KAMAILIO and is_routed_by_uri and "maddr" in request.uri.params:  # Kamailio ignores it
+        next_hop = re.sub(r"(?i);maddr=[^;@]*(?!.*@)", "", str(request.uri))
     return request.relay(next_hop=next_hop, socket=socket, **options)
 
 
@@ -240,7 +244,8 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
     """Run the branch_route `on_branch` once for each target, and return the targets that it has not
     dropped. The changes of each run apply to that target only.
     """
-    values, targets = request.values, []
+    values = request.values
+    targets: list[sipherd.Target] = []
     first_index = values.get("branch_count", 0)
     for target in take_targets(request):
         values["branch_count"] = first_index + len(targets)
@@ -366,7 +371,7 @@ def select_gateways(
     return next_gateway(request, in_uri)
 
 
-def load_balance(request: sipherd.Request, name: str, resources: str, skip: str) -> bool:
+def load_balance(request: sipherd.Request, name: str, resources: str, skip: Any) -> bool:
     """Implement `lb_start()`: route to a gateway that has capacity for all `resources`, which are
     separated by semicolons. Return False if there is no such gateway, or no resource.
     """
@@ -375,7 +380,8 @@ def load_balance(request: sipherd.Request, name: str, resources: str, skip: str)
         usable = [request.select_gateways(name, resource=each, skip=skip) for each in needed]
     except ValueError:  # there is no such set
         return False
-    selected = usable and [item for item in usable[0] if all(item in each for each in usable)]
+    first = usable[0] if usable else []
+    selected = [gateway for gateway in first if all(gateway in each for each in usable)]
     if not selected:
         return False
     request.values["gateways"], request.values["resource"] = selected, needed[0]

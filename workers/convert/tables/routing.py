@@ -49,7 +49,7 @@ request.reply(headers=) | append_to_reply
 reply.change_status(486) | change_status
     change_reply_status (*, *)
 request.save() | save
-    save (*, (0x)?0*[0145]|([mf ,]|(memory|force)-\w+|p[012]|path-[ols]\w+|(c|max-c\w+=)\d+)+) $rc
+    save (*, (0x)?0*[0-7]|([mfr ,]|(memory|force|no)-\w+|p\d|path-[ols]\w+|(c|max-c\w+=)\d+)+) $rc
 request.lookup() | lookup
     lookup (*, (?-i:[mb]+)|(method-filtering|no-branches|,| )+|.*[$:].*, *)
 request.lookup(uri) | registered
