@@ -43,7 +43,8 @@ def remove_own_routes(relay: Relay) -> bool:
         relay.drops_last_route_value = True
     for route in routes[relay.own_route_count :]:
         uri = parse_uri(route.uri)
-        if uri.user or not identity.is_ours(uri):
+        # Path and Service-Route entries often have a user part, as in <sip:term@proxy;lr>.
+        if (uri.user and not uri.lr) or not identity.is_ours(uri):
             break
         relay.own_route_count += 1
         if not cookie_seen:

@@ -46,8 +46,9 @@ def cookie_of(node: World, message: Message) -> str:
         (f"{OUR_ROUTE}, {OUR_ROUTE}, {OUR_ROUTE}, {OTHER_ROUTE}", [OTHER_ROUTE]),
         (f"{OTHER_ROUTE}, {OUR_ROUTE}", [OTHER_ROUTE, OUR_ROUTE]),
         ("<sip:example.com;lr>", []),
-        # a URI with a user part is not the proxy
-        ("<sip:bob@192.0.2.100;lr>", ["<sip:bob@192.0.2.100;lr>"]),
+        (f"<sip:term@192.0.2.100;lr>, {OTHER_ROUTE}", [OTHER_ROUTE]),
+        # without lr, a URI with a user part is a target that a strict router has put there
+        ("<sip:bob@192.0.2.100>", ["<sip:bob@192.0.2.100>"]),
     ],
 )
 def test_own_route_entries_are_removed_from_top(tmp_path, route, left):
