@@ -46,7 +46,6 @@ from workers.convert.output.code import (
     negate_expression,
 )
 from workers.convert.script.grammar import Call
-from workers.convert.script.index import contains_variable
 from workers.convert.script.tokens import parse_script_number
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORD_KEEPING
@@ -219,7 +218,7 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     if "engine_" not in call.name and "l" in argument_text(scope, call).lower():
         scope.add_report_note("with the flag l, rtpproxy did not anchor a new call")
     arguments = [f"{name}={value!r}".replace("'", '"') for name, value in choices[0].items()]
-    if any(choices) and contains_variable(flags) and not is_recording:
+    if any(choices) and "$" in flags and not is_recording:
         arguments = [f"**rtpengine_options({translate_interpolated_string(scope, flags).text})"]
     _report_later_attempt(scope, has_options=any(choices))
     if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_have_request_fact(
