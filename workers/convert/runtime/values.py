@@ -484,6 +484,7 @@ def python_regex(pattern: str, by_line: bool = False) -> str:
     return converted
 
 
+@functools.lru_cache(256)  # most tested values, such as User-Agent, recur
 def matches(text: str | None, pattern: str, flags: int | None = None) -> bool:
     """Return True if the regular expression `pattern` matches anywhere in `text`. If `flags` is
     None, this behaves like the script operator `=~`, which ignores case. Return False if `text` is
@@ -492,7 +493,9 @@ def matches(text: str | None, pattern: str, flags: int | None = None) -> bool:
     if flags is None and text and text.endswith("\n"):  # Python's $ would also match before it
         pattern = re.sub(r"(?<!\\)\$(?=$|[|)])", r"\\Z", pattern)
     try:
-        return text is not None and bool(re.search(pattern, text, if_null(flags, re.I | re.S)))
+        # Inline flags, because combining re.I and re.S takes longer than most searches.
+        pattern = f"(?is){pattern}" if flags is None else pattern
+        return text is not None and bool(re.search(pattern, text, flags or 0))
     except re.error:
         return False
 
