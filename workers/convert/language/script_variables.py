@@ -16,6 +16,7 @@ from workers.convert.language.scope import (
     ROUTING_PHASE_BY_ROUTE_TYPE,
     ROUTING_PHASE_REPLY,
     ROUTING_PHASE_REQUEST,
+    SUBROUTE_TYPES,
     TranslationScope,
 )
 from workers.convert.language.variables import (
@@ -250,14 +251,39 @@ def _is_avp_set_in_separate_avp_list(scope: TranslationScope, name: str) -> bool
         scope.is_kamailio or scope.is_modparam_enabled("tm.onreply_avp_mode")
     )
     previous = scope.previous_pass_variable_usage.get(name)
-    if not is_separate or not previous or name in scope.current_function.assigned_variables:
+    if not previous or name in scope.current_function.assigned_variables:
         return False
+    if not is_separate:
+        is_called = scope.current_function.name.startswith(SUBROUTE_TYPES[ROUTING_PHASE_REPLY])
+        return not is_called and DEFAULT_ONREPLY_ROUTE_KEY in previous.writing_routes
     contexts = {
         ROUTING_PHASE_BY_ROUTE_TYPE[key.partition("[")[0]] for key in previous.writing_routes
     }
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return bool(contexts - {ROUTING_PHASE_REPLY})
     return ROUTING_PHASE_REPLY in contexts and scope.routing_phase != ROUTING_PHASE_REQUEST
+
+
+def avps_that_end_with_a_response(scope: TranslationScope) -> list[str]:
+    """Return the keys in `request.values` of the AVPs that only routes with a separate AVP list
+    set. The original server empties that list after each response.
+    """
+    has_shared_list = scope.is_kamailio or scope.is_modparam_enabled("tm.onreply_avp_mode")
+    has_named_routes = any(re.match(r"onreply_route\[[^]]", key) for key in scope.route_summaries)
+    # A route that both kinds of reply route may call counts as sharing the transaction's list.
+    separate_routes = (
+        (DEFAULT_ONREPLY_ROUTE_KEY,)
+        if has_shared_list and has_named_routes
+        else ("onreply_route[", SUBROUTE_TYPES[ROUTING_PHASE_REPLY])
+    )
+    return sorted(
+        name
+        for (kind, _), name in scope.python_name_by_script_name.items()
+        if kind in ("avp", "xavp")
+        and (usage := scope.variable_usage.get(name))
+        and usage.reading_routes
+        and {route.startswith(separate_routes) for route in usage.writing_routes} == {True}
+    )
 
 
 def _read_scalar_variable(

@@ -414,8 +414,7 @@ class RouteTranslator(TranslationScope):
             return
         if statement.kind in ("drop", "exit") or number == 0 or is_last:
             self.emit_side_effects(code)
-            is_core_reply = self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
-            self.translate_exit(statement.kind == "drop" or (is_core_reply and number == 0))
+            self.translate_exit(statement.kind == "drop" or self._drops_response(number))
             return
         if number is None and not isinstance(value, Call):  # 0 ends the script
             self._emit_exit_if_return_code_is_zero(self._emit_result_assignment(code))
@@ -428,6 +427,22 @@ class RouteTranslator(TranslationScope):
             )
         self.flow_state_at_returns = self.flow_state_at_returns.merged_with(self.flow_state)
         self._emit_jump(JumpNode("return", code.text if kind else ""))
+
+    def _drops_response(self, return_code: int | None) -> bool:
+        """Return True if ending the script with this code drops the response, as it does in the
+        default reply route. Report the cases that the converter cannot decide.
+        """
+        is_default_route = self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
+        if is_default_route and return_code is not None:
+            return return_code <= 0 if self.is_kamailio else return_code == 0
+        may_be_called_by_it = (
+            self.is_kamailio
+            and self.current_function.name.startswith(SUBROUTE_TYPES[ROUTING_PHASE_REPLY])
+            and ("onreply_route", "") in self.route_blocks
+        )
+        if is_default_route or (may_be_called_by_it and return_code == 0):
+            self.add_report_note("in the default reply route, this result may drop the response")
+        return False
 
     def _emit_exit_if_return_code_is_zero(self, code: PythonExpression) -> None:
         outer, path, self.emitted_nodes = self.emitted_nodes, self.flow_state, []

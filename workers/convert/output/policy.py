@@ -19,6 +19,7 @@ from workers.convert.language.scope import (
     SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
     TranslatedRouteSummary,
 )
+from workers.convert.language.script_variables import avps_that_end_with_a_response
 from workers.convert.language.translator import RouteTranslator
 from workers.convert.output.code import BOOL_TYPE, INT_TYPE, STRING_LITERAL_REGEX, PythonExpression
 from workers.convert.output.layout import (
@@ -69,7 +70,12 @@ class PolicyBuilder:
         self._add_entry_checks()
         functions = self._build_functions()
         if any(key.startswith("onreply_route") for key in functions):
-            first = "    every_reply(request, reply)\n" * (DEFAULT_ONREPLY_ROUTE_KEY in functions)
+            first = "".join(
+                f'    request.values.pop("{name}", None)  # this AVP lasts for one response\n'
+                for name in avps_that_end_with_a_response(self.translator)
+                if any(f'"{name}"' in text for text in functions.values())
+            )
+            first += "    every_reply(request, reply)\n" * (DEFAULT_ONREPLY_ROUTE_KEY in functions)
             functions["on_reply"] = _ON_REPLY_TEMPLATE.replace(
                 "    if route", f"{first}    if route", 1
             )
