@@ -23,14 +23,13 @@ from proxy.shm.history import EventKind, History, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
-RATE_TRIAL_DURATION_FACTOR: Final = (
-    4  # a trial lasts as long as this many rounds, to include deferred work
-)
-MAX_RATE_SEARCH_TRIALS: Final = 7
+# a trial lasts as long as this many rounds, to include deferred work
+_RATE_TRIAL_DURATION_FACTOR: Final = 4
+_MAX_RATE_SEARCH_TRIALS: Final = 7
 # between trials, until one rate has been sustained and one has not
-RATE_SEARCH_STEP_FACTOR: Final = 1.25
+_RATE_SEARCH_STEP_FACTOR: Final = 1.25
 RATE_SEARCH_PRECISION_FACTOR: Final = 1.07  # the search ends when those two rates are this close
-MAX_RETRANSMITTED_CALL_FRACTION: Final = 0.001  # share of calls
+_MAX_RETRANSMITTED_CALL_FRACTION: Final = 0.001  # share of calls
 CALL_DURATION_S: Final = 0.1  # from ACK to BYE
 FULL_TABLES_MAX_CPU_RATIO: Final = 1.1  # the cost must not grow; rounds differ by about this much
 
@@ -47,17 +46,17 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
     require_success(deployment, closed_loop_result)
     rate, sustained_rate, failed_rate = round(closed_loop_result["per_second"]), 0, 0
     is_sustained = True
-    for _ in range(MAX_RATE_SEARCH_TRIALS):
+    for _ in range(_MAX_RATE_SEARCH_TRIALS):
         if not is_sustained:
             deployment.stop()
             deployment = start_server()
             deployment.run_load(WARMUP_S)
         run = deployment.run_load(
-            RATE_TRIAL_DURATION_FACTOR * seconds, "-r", rate, "-H", CALL_DURATION_S
+            _RATE_TRIAL_DURATION_FACTOR * seconds, "-r", rate, "-H", CALL_DURATION_S
         )
         is_sustained = (
             not count_failures(run)
-            and run["resent"] <= MAX_RETRANSMITTED_CALL_FRACTION * run["done"]
+            and run["resent"] <= _MAX_RETRANSMITTED_CALL_FRACTION * run["done"]
         )
         print(
             f"{deployment.title} at {rate} CPS: {count_failures(run)} failed, "
@@ -70,7 +69,7 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
         )
         if not sustained_rate or not failed_rate:
             rate = round(
-                rate * RATE_SEARCH_STEP_FACTOR if is_sustained else rate / RATE_SEARCH_STEP_FACTOR
+                rate * _RATE_SEARCH_STEP_FACTOR if is_sustained else rate / _RATE_SEARCH_STEP_FACTOR
             )
         elif failed_rate > RATE_SEARCH_PRECISION_FACTOR * sustained_rate:
             rate = (sustained_rate + failed_rate) // 2

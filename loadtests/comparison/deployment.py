@@ -40,11 +40,12 @@ from loadtests.phones.streaming import run_stream_benchmark
 from workers.storage.setup import create_tables
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
-DEBIAN_KAMAILIO_SCRIPT: Final = Path("/etc/kamailio/kamailio.cfg")
+_DEBIAN_KAMAILIO_SCRIPT: Final = Path("/etc/kamailio/kamailio.cfg")
 DIALOG_CAPACITY: Final = 100_000  # ended calls stay in the table for some seconds
-TRANSACTION_LIMIT_TOML: Final = "[limits]\ntransactions = 2_000_000\n"
-NO_KEEPALIVES_TOML: Final = "[nat]\nping = 0\n"  # their cost depends on the phones, not on the load
-MINIMAL_SETTINGS: Final = {
+_TRANSACTION_LIMIT_TOML: Final = "[limits]\ntransactions = 2_000_000\n"
+# their cost depends on the phones, not on the load
+_NO_KEEPALIVES_TOML: Final = "[nat]\nping = 0\n"
+_MINIMAL_SETTINGS: Final = {
     "dialogs": "[dialog]\nenabled = true\ncapacity = 200_000\n",
     "streams": '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
     '[streams]\ntrusted = ["127.0.0.0/8"]\n',
@@ -196,7 +197,7 @@ class Deployment:
 
     def _write_debian_kamailio_config(self) -> Path:
         """Write Debian's kamailio.cfg with the changes that every installation needs."""
-        text = replace_once(DEBIAN_KAMAILIO_SCRIPT.read_text(), "^children=8$", "children=2")
+        text = replace_once(_DEBIAN_KAMAILIO_SCRIPT.read_text(), "^children=8$", "children=2")
         text = text.replace("udp:127.0.0.1:2223", f"udp:{self.helper_services.media_relay_address}")
         defines = (
             "#!define WITH_NAT\n#!define WITH_RTPENGINE\n"
@@ -254,11 +255,11 @@ class SipherdDeployment(Deployment):
         """Return the TOML sections that this benchmark case adds to the default test settings."""
         case, services = self.benchmark_case, self.helper_services
         if case.server_setup in ("plain", "minimal"):
-            return TRANSACTION_LIMIT_TOML + MINIMAL_SETTINGS.get(
+            return _TRANSACTION_LIMIT_TOML + _MINIMAL_SETTINGS.get(
                 case.server_setup_variant, services.auth_settings
             )
         sections = (
-            TRANSACTION_LIMIT_TOML + NO_KEEPALIVES_TOML + '[routing]\nscript = "routing.py"\n'
+            _TRANSACTION_LIMIT_TOML + _NO_KEEPALIVES_TOML + '[routing]\nscript = "routing.py"\n'
         )
         if case.server_setup == "lookup":
             return sections + {
@@ -326,7 +327,7 @@ class SipherdDeployment(Deployment):
         text = node.config_path.read_text()
         text = replace_once(text, r"^\[node\]$", f'[node]\nruntime_dir = "{node.runtime_dir}"')
         text = text.replace("\n[dialog]\n", f"\n[dialog]\ncapacity = {DIALOG_CAPACITY}\n")
-        node.config_path.write_text(text + TRANSACTION_LIMIT_TOML + NO_LOAD_SHEDDING_TOML)
+        node.config_path.write_text(text + _TRANSACTION_LIMIT_TOML + NO_LOAD_SHEDDING_TOML)
         return node
 
 

@@ -19,8 +19,8 @@ from loadtests.comparison.deployment import Deployment
 
 WARMUP_S: Final = 0.5
 # the lowest sample counts, so that deferred work is not mistaken for idle load
-IDLE_CPU_SAMPLE_COUNT: Final = 3
-MAX_TIMED_OUT_OPERATION_FRACTION: Final = 0.001  # share of operations
+_IDLE_CPU_SAMPLE_COUNT: Final = 3
+_MAX_TIMED_OUT_OPERATION_FRACTION: Final = 0.001  # share of operations
 
 
 class LoadFailed(Exception):
@@ -71,7 +71,7 @@ class CpuCostMeter:
                 )
             )
             self.idle_cpu_fraction = min(
-                self._sample_cpu_fraction() for _ in range(IDLE_CPU_SAMPLE_COUNT)
+                self._sample_cpu_fraction() for _ in range(_IDLE_CPU_SAMPLE_COUNT)
             )
             ended_at, cpu_s = time.monotonic(), deployment.cpu_seconds()
             idle_cpu_s = self.idle_cpu_fraction * (
@@ -98,7 +98,7 @@ class CpuCostMeter:
         case = self.deployment.benchmark_case
         if case.load_generator_mode == "call" and case.server_setup in ("provider", "trunk"):
             cdr_count = self.deployment.count_cdrs() - self._cdr_count_at_start
-            if cdr_count < call_count * (1 - MAX_TIMED_OUT_OPERATION_FRACTION):
+            if cdr_count < call_count * (1 - _MAX_TIMED_OUT_OPERATION_FRACTION):
                 raise LoadFailed(
                     f"{self.deployment.title} wrote {cdr_count} CDRs for {call_count} calls"
                 )
@@ -142,7 +142,7 @@ def require_success(deployment: Deployment, run: dict[str, Any]) -> None:
     if (
         run["refused"]
         or not run["done"]
-        or count_failures(run) > MAX_TIMED_OUT_OPERATION_FRACTION * run["done"]
+        or count_failures(run) > _MAX_TIMED_OUT_OPERATION_FRACTION * run["done"]
     ):
         raise LoadFailed(
             f"{deployment.title} completed {run['done']} operations, rejected {run['refused']} "

@@ -19,10 +19,10 @@ from dataclasses import dataclass, field
 
 from loadtests.machine.ports import free_port
 
-COM_QUERY = 3  # COM_QUERY, the first byte of a statement
-MYSQL_HEADER_BYTES = 4  # packet header: length and sequence number
+_COM_QUERY = 3  # _COM_QUERY, the first byte of a statement
+_MYSQL_HEADER_BYTES = 4  # packet header: length and sequence number
 START_TIMEOUT_S = 10.0
-LINK_DOWN_POLL_INTERVAL_S = 0.05
+_LINK_DOWN_POLL_INTERVAL_S = 0.05
 
 
 @dataclass
@@ -57,28 +57,28 @@ class DatabaseProxy:
     ) -> None:
         """Start a task for a new connection and record it in `open_connections` for shutdown."""
         task = asyncio.get_running_loop().create_task(
-            self.proxy_connection(client_reader, client_writer)
+            self._proxy_connection(client_reader, client_writer)
         )
         self.open_connections[task] = client_writer
         task.add_done_callback(self.open_connections.pop)
 
-    async def proxy_connection(
+    async def _proxy_connection(
         self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter
     ) -> None:
         """Proxy one connection until either side closes it or it times out."""
         try:
-            await self.wait_while_link_down()
+            await self._wait_while_link_down()
             server, server_writer = await asyncio.open_connection("127.0.0.1", self.server_port)
         except ConnectionError:
             client_writer.close()
             return
         try:
-            await self.forward_both_ways(client_reader, server_writer, server, client_writer)
+            await self._forward_both_ways(client_reader, server_writer, server, client_writer)
         finally:
             server_writer.close()
             client_writer.close()
 
-    async def forward_both_ways(
+    async def _forward_both_ways(
         self,
         client: asyncio.StreamReader,
         server_writer: asyncio.StreamWriter,
@@ -92,7 +92,7 @@ class DatabaseProxy:
                 self.forward_queries(client, server_writer, client_writer, last_used_at)
             ),
             asyncio.create_task(self.forward_results(server, client_writer, last_used_at)),
-            asyncio.create_task(self.wait_for_idle_timeout(last_used_at)),
+            asyncio.create_task(self._wait_for_idle_timeout(last_used_at)),
         ]
         try:
             await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
@@ -110,19 +110,19 @@ class DatabaseProxy:
     ) -> None:
         """Forward client packets to the server, except statements that get an injected error."""
         while True:
-            sequence, payload = await read_mysql_packet(client)
-            await self.wait_while_link_down()
+            sequence, payload = await _read_mysql_packet(client)
+            await self._wait_while_link_down()
             last_used_at[0] = asyncio.get_running_loop().time()
-            if sequence == 0 and payload[:1] == bytes((COM_QUERY,)):
+            if sequence == 0 and payload[:1] == bytes((_COM_QUERY,)):
                 for old_text, new_text in self.statement_substitutions.items():
                     payload = payload.replace(old_text, new_text)
                 statement = payload[1:].decode("utf-8", "replace")
                 self.recent_statements.append(statement)
-                error = self.find_injected_error(statement)
+                error = self._find_injected_error(statement)
                 if error is not None:
-                    client_writer.write(build_mysql_packet(1, build_mysql_error_payload(error)))
+                    client_writer.write(_build_mysql_packet(1, _build_mysql_error_payload(error)))
                     continue
-            server_writer.write(build_mysql_packet(sequence, payload))
+            server_writer.write(_build_mysql_packet(sequence, payload))
             await server_writer.drain()
 
     async def forward_results(
@@ -132,13 +132,13 @@ class DatabaseProxy:
         last_used_at: list[float],
     ) -> None:
         """Forward server data to the client, replacing the version in the greeting if set."""
-        sequence, greeting = await read_mysql_packet(server)
+        sequence, greeting = await _read_mysql_packet(server)
         if self.reported_server_version:
             _, _, rest = greeting[1:].partition(b"\0")
             greeting = greeting[:1] + self.reported_server_version.encode() + b"\0" + rest
-        client_writer.write(build_mysql_packet(sequence, greeting))
+        client_writer.write(_build_mysql_packet(sequence, greeting))
         while data := await server.read(1 << 16):
-            await self.wait_while_link_down()
+            await self._wait_while_link_down()
             last_used_at[0] = asyncio.get_running_loop().time()
             client_writer.write(data)
             await client_writer.drain()
@@ -159,18 +159,18 @@ class DatabaseProxy:
             asyncio.run_coroutine_threadsafe(self.close_connections(), tasks[0].get_loop()).result()
         return len(tasks)
 
-    async def wait_while_link_down(self) -> None:
+    async def _wait_while_link_down(self) -> None:
         """Wait while the link is cut. Data is delayed, not lost, as with TCP retransmission."""
         while self.is_link_down:
-            await asyncio.sleep(LINK_DOWN_POLL_INTERVAL_S)
+            await asyncio.sleep(_LINK_DOWN_POLL_INTERVAL_S)
 
-    async def wait_for_idle_timeout(self, last_used_at: list[float]) -> None:
+    async def _wait_for_idle_timeout(self, last_used_at: list[float]) -> None:
         """Return once the connection has been idle for `idle_timeout_s`."""
         now = asyncio.get_running_loop().time
         while not self.idle_timeout_s or now() < last_used_at[0] + self.idle_timeout_s:
             await asyncio.sleep(self.idle_timeout_s / 20 or 1.0)
 
-    def find_injected_error(self, statement: str) -> InjectedSqlError | None:
+    def _find_injected_error(self, statement: str) -> InjectedSqlError | None:
         """Return the error to inject for a statement, or None to forward the statement."""
         for injected_error in self.injected_errors:
             if injected_error.injection_count < injected_error.max_injections and re.search(
@@ -206,24 +206,24 @@ class RawTcpProxy(DatabaseProxy):
     ) -> None:
         """Copy one direction of a connection until EOF."""
         while data := await source.read(1 << 16):
-            await self.wait_while_link_down()
+            await self._wait_while_link_down()
             last_used_at[0] = asyncio.get_running_loop().time()
             sink.write(data)
             await sink.drain()
 
 
-def build_mysql_packet(sequence_number: int, payload: bytes) -> bytes:
+def _build_mysql_packet(sequence_number: int, payload: bytes) -> bytes:
     """Build a MySQL protocol packet."""
     return len(payload).to_bytes(3, "little") + bytes((sequence_number,)) + payload
 
 
-async def read_mysql_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
+async def _read_mysql_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     """Read the next MySQL packet and return its sequence number and payload."""
-    header = await reader.readexactly(MYSQL_HEADER_BYTES)
+    header = await reader.readexactly(_MYSQL_HEADER_BYTES)
     return header[3], await reader.readexactly(int.from_bytes(header[:3], "little"))
 
 
-def build_mysql_error_payload(error: InjectedSqlError) -> bytes:
+def _build_mysql_error_payload(error: InjectedSqlError) -> bytes:
     """Build the payload of a MySQL error packet."""
     return struct.pack("<BH6s", 0xFF, error.code, b"#HY000") + error.message.encode()
 

@@ -12,7 +12,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.postgresql import PostgreSql
 from workers.storage.setup import create_tables
 
-SERVER_CLASS_BY_KIND: Final = {"mariadb": MariaDb, "postgresql": PostgreSql}
+_SERVER_CLASS_BY_KIND: Final = {"mariadb": MariaDb, "postgresql": PostgreSql}
 
 
 @contextmanager
@@ -27,7 +27,7 @@ def empty_database_factory(kind: str, directory: Path) -> Iterator[Callable[[str
         yield create_file
         return
     with tempfile.TemporaryDirectory(prefix="sipherd-sql-") as data:
-        server = SERVER_CLASS_BY_KIND[kind](Path(data))
+        server = _SERVER_CLASS_BY_KIND[kind](Path(data))
         try:
             server.start()
             yield server.prepare_empty_database

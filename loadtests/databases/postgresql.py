@@ -13,13 +13,17 @@ from typing import IO, Any
 from loadtests.databases.database_proxy import RawTcpProxy
 from loadtests.databases.sql_server import PASSWORD, USER, SqlServer
 
-DEBIAN_INSTALL_DIR = Path("/usr/lib/postgresql")  # Debian has one directory of binaries per version
-OS_ACCOUNT = "postgres"  # the server refuses to run as root
+_DEBIAN_INSTALL_DIR = Path(
+    "/usr/lib/postgresql"
+)  # Debian has one directory of binaries per version
+_OS_ACCOUNT = "postgres"  # the server refuses to run as root
 
 
-def postgresql_binary_path(name: str) -> str:
+def _postgresql_binary_path(name: str) -> str:
     """Return the path of a PostgreSQL binary of the newest installed version."""
-    paths = sorted(DEBIAN_INSTALL_DIR.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
+    paths = sorted(
+        _DEBIAN_INSTALL_DIR.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3])
+    )
     return str(paths[-1]) if paths else shutil.which(name) or name
 
 
@@ -34,15 +38,15 @@ class PostgreSql(SqlServer):
         self.data_dir = directory / "data"
         self.os_account: dict[str, Any] = {}
         if os.geteuid() == 0:
-            self.os_account = {"user": OS_ACCOUNT, "group": OS_ACCOUNT, "extra_groups": []}
-            shutil.chown(directory, OS_ACCOUNT, OS_ACCOUNT)
+            self.os_account = {"user": _OS_ACCOUNT, "group": _OS_ACCOUNT, "extra_groups": []}
+            shutil.chown(directory, _OS_ACCOUNT, _OS_ACCOUNT)
         init = ["initdb", "-D", str(self.data_dir), "-U", "postgres", "-A", "trust", "-E", "UTF8"]
         init.append("--locale=C.UTF-8")
         if primary is not None:
             source = ("-h", str(primary.directory), "-p", str(primary.port), "-U", "postgres")
             init = ["pg_basebackup", "-D", str(self.data_dir), *source, "-R", "-c", "fast"]
         result = subprocess.run(
-            [postgresql_binary_path(init[0]), *init[1:], "--no-sync"],
+            [_postgresql_binary_path(init[0]), *init[1:], "--no-sync"],
             check=False,
             capture_output=True,
             text=True,
@@ -65,7 +69,7 @@ class PostgreSql(SqlServer):
         options = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
         return subprocess.Popen(
             [
-                postgresql_binary_path("postgres"),
+                _postgresql_binary_path("postgres"),
                 "-D",
                 str(self.data_dir),
                 *options,
@@ -126,7 +130,7 @@ class PostgreSql(SqlServer):
         return subprocess.run(
             [
                 *(
-                    postgresql_binary_path("psql"),
+                    _postgresql_binary_path("psql"),
                     "-X",
                     "-q",
                     "-A",

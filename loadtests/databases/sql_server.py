@@ -26,9 +26,8 @@ class SqlServer(DatabaseServerProcess):
     def __init__(self, directory: Path, *options: str) -> None:
         self.directory = directory
         self.port = free_port()
-        self.port_used_by_sipherd = (
-            self.port
-        )  # the port that sipherd connects to, possibly a proxy's
+        # the port that sipherd connects to, possibly a proxy's
+        self.port_used_by_sipherd = self.port
         self.command_line_options = options
         self.cluster_members = [self]
 

@@ -63,13 +63,13 @@ def run_subscriber_database(
 
 def insert_users(database: MariaDb, count: int, database_name: str = "sipherd") -> None:
     """Insert the test users into the `subscriber` table."""
-    rows = ",".join(f"('{user}', '{DOMAIN}', '{ha1}')" for user, ha1 in iter_users_with_ha1(count))
+    rows = ",".join(f"('{user}', '{DOMAIN}', '{ha1}')" for user, ha1 in _iter_users_with_ha1(count))
     database.execute_sql(
         f"INSERT INTO {database_name}.subscriber (username, domain, ha1_sha256) VALUES {rows}"
     )
 
 
-def iter_users_with_ha1(count: int, prefixes: str = "ub") -> Iterator[tuple[str, str]]:
+def _iter_users_with_ha1(count: int, prefixes: str = "ub") -> Iterator[tuple[str, str]]:
     """Yield each username with its SHA-256 HA1."""
     for prefix in prefixes:
         for number in range(count):
@@ -86,6 +86,6 @@ def create_sqlite_subscribers(file: Path, count: int) -> str:
     with closing(sqlite3.connect(file)) as database, database:
         database.executemany(
             f"INSERT INTO subscriber (username, domain, ha1_sha256) VALUES (?, '{DOMAIN}', ?)",
-            iter_users_with_ha1(count, "u"),
+            _iter_users_with_ha1(count, "u"),
         )
     return url

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-FAULT_INJECTION_LIBRARY_SOURCE: Final = Path(__file__).with_name("failing_calls.c")
+_FAULT_INJECTION_LIBRARY_SOURCE: Final = Path(__file__).with_name("failing_calls.c")
 # The calls that can fail and their errno. The C source numbers them in this order.
 ERRNO_BY_SYSCALL: Final[Mapping[str, int]] = {
     "malloc": errno.ENOMEM,
@@ -60,7 +60,7 @@ def build_fault_injection_library(directory: Path) -> Path:
     calls_define = "-DCALLS=" + ",".join(call.upper() for call in ERRNO_BY_SYSCALL)
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", calls_define]
     subprocess.run(
-        ["cc", *flags, "-o", str(library), str(FAULT_INJECTION_LIBRARY_SOURCE), "-ldl"], check=True
+        ["cc", *flags, "-o", str(library), str(_FAULT_INJECTION_LIBRARY_SOURCE), "-ldl"], check=True
     )
     return library
 

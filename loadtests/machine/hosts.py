@@ -16,14 +16,14 @@ from loadtests.machine.processes import child_pids
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed
 
 # Directories that these programs write to or read their settings from.
-PER_HOST_DIRECTORIES: Final = (
+_PER_HOST_DIRECTORIES: Final = (
     "/etc/corosync",
     "/var/lib/corosync",
     "/var/lib/pacemaker",
     "/var/log",
     "/usr/lib/ocf/resource.d",
 )
-BOOT_SCRIPT: Final = """
+_BOOT_SCRIPT: Final = """
 set -eu
 disk=$1 name=$2 agents=$3
 hostname "$name"
@@ -64,7 +64,7 @@ class SimulatedHost:
         names = [f"{node_static_address(node)} node{node}" for node in network.nodes]
         (self.disk_dir / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
         (self.disk_dir / "services").write_text(services)
-        boot_script = BOOT_SCRIPT.replace("{folders}", " ".join(PER_HOST_DIRECTORIES))
+        boot_script = _BOOT_SCRIPT.replace("{folders}", " ".join(_PER_HOST_DIRECTORIES))
         (self.disk_dir / "boot").write_text(boot_script)
 
     def start(self) -> None:
@@ -110,11 +110,11 @@ class SimulatedHost:
     def cut_power(self) -> None:
         """Simulate a power failure: take the link down and kill all processes."""
         if self.process is not None and self.process.poll() is None:
-            self.set_link_state("down")
+            self._set_link_state("down")
             self.process.kill()
             self.process.wait()
 
-    def set_link_state(self, state: str) -> None:
+    def _set_link_state(self, state: str) -> None:
         """Set the host's network link "up" or "down"."""
         self.network.run_ip_command(
             PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", state

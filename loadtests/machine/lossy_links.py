@@ -23,11 +23,11 @@ from typing import Final, Self
 
 from loadtests.machine.namespaces import NamespaceNetwork, NamespacesNotPermitted
 
-TUN_DEVICE_NAME: Final = "link0"
-TUNSETIFF: Final = 0x400454CA
-IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
+_TUN_DEVICE_NAME: Final = "link0"
+_TUNSETIFF: Final = 0x400454CA
+_IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
 MAX_PACKET_BYTES: Final = 65_536
-IPV4_DESTINATION_SLICE: Final = slice(16, 20)  # destination address in an IPv4 header
+_IPV4_DESTINATION_SLICE: Final = slice(16, 20)  # destination address in an IPv4 header
 POLL_INTERVAL_S: Final = 0.05
 LinkDirection = tuple[int, int]  # (source node, destination node)
 
@@ -90,12 +90,12 @@ class LossyNodeLinks(NamespaceNetwork):
     def _open_tun_device(self, node: int) -> int:
         with self.in_namespace(node):
             device = os.open(Path("/dev/net/tun"), os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-            ifreq = struct.pack("16sH22x", TUN_DEVICE_NAME.encode(), IFF_TUN | IFF_NO_PI)
-            fcntl.ioctl(device, TUNSETIFF, ifreq)
+            ifreq = struct.pack("16sH22x", _TUN_DEVICE_NAME.encode(), _IFF_TUN | _IFF_NO_PI)
+            fcntl.ioctl(device, _TUNSETIFF, ifreq)
         self.run_ip_command(
-            node, "addr", "add", f"{node_ip_on_lossy_link(node)}/24", "dev", TUN_DEVICE_NAME
+            node, "addr", "add", f"{node_ip_on_lossy_link(node)}/24", "dev", _TUN_DEVICE_NAME
         )
-        self.run_ip_command(node, "link", "set", TUN_DEVICE_NAME, "up")
+        self.run_ip_command(node, "link", "set", _TUN_DEVICE_NAME, "up")
         return device
 
     # -- link quality ------------------------------------------------------------------------------
@@ -128,7 +128,7 @@ class LossyNodeLinks(NamespaceNetwork):
             for device, _ in poller.poll(self._poll_timeout_ms()):
                 with suppress(OSError):
                     while packet := os.read(device, MAX_PACKET_BYTES):
-                        target = target_of.get(packet[IPV4_DESTINATION_SLICE])
+                        target = target_of.get(packet[_IPV4_DESTINATION_SLICE])
                         if target is not None:
                             self._on_packet((source_of[device], target), packet)
             while self._delayed_packets and self._delayed_packets[0][0] <= time.monotonic():

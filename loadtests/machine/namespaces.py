@@ -19,7 +19,7 @@ from typing import Final, Self
 PHONES_NAMESPACE: Final = "phones"
 PHONES_IP: Final = "10.77.0.1"  # address of the phones
 VIRTUAL_IP: Final = "10.77.0.10"
-NETNS_DIRECTORY: Final = Path("/run/netns")
+_NETNS_DIRECTORY: Final = Path("/run/netns")
 CLONE_NEWNET: Final = 0x40000000
 
 
@@ -110,12 +110,12 @@ class NamespaceNetwork:
     def in_namespace(self, namespace: int | str) -> Iterator[None]:
         """Switch this thread to a namespace, so that the sockets it opens belong there."""
         with Path("/proc/thread-self/ns/net").open("rb") as original:
-            with (NETNS_DIRECTORY / self.namespace_name(namespace)).open("rb") as target:
-                enter_namespace(target.fileno())
+            with (_NETNS_DIRECTORY / self.namespace_name(namespace)).open("rb") as target:
+                _enter_namespace(target.fileno())
             try:
                 yield
             finally:
-                enter_namespace(original.fileno())
+                _enter_namespace(original.fileno())
 
 
 def run_ip_command(*arguments: str) -> None:
@@ -123,7 +123,7 @@ def run_ip_command(*arguments: str) -> None:
     subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True)
 
 
-def enter_namespace(descriptor: int) -> None:
+def _enter_namespace(descriptor: int) -> None:
     """Move this thread into the network namespace that the file `descriptor` refers to. This uses
     ctypes because `os.setns` requires Python 3.12.
     """

@@ -9,7 +9,7 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
-CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+_CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def _read_proc_stat(pid: int) -> list[str] | None:
@@ -43,7 +43,7 @@ def process_tree_pids(pid: int) -> list[int]:
 def tree_cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time of a process tree, excluding exited children."""
     stats = [stat for member in process_tree_pids(pid) if (stat := _read_proc_stat(member))]
-    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / CLOCK_TICKS_PER_S
+    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / _CLOCK_TICKS_PER_S
 
 
 def process_cpu_seconds(pid: int) -> float:

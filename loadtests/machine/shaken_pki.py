@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 TN_AUTH_LIST = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")
-SHAKEN_POLICY_OID = x509.ObjectIdentifier("2.16.840.1.114569.1.1.1")
+_SHAKEN_POLICY_OID = x509.ObjectIdentifier("2.16.840.1.114569.1.1.1")
 ORIGID = "123e4567-e89b-42d3-a456-426614174000"
 
 
@@ -109,7 +109,7 @@ def issue_signer_certificate(
     code: str, issuer: CertificateWithKey, **options: Any
 ) -> CertificateWithKey:
     """Issue a service provider's certificate."""
-    policies = x509.CertificatePolicies([x509.PolicyInformation(SHAKEN_POLICY_OID, None)])
+    policies = x509.CertificatePolicies([x509.PolicyInformation(_SHAKEN_POLICY_OID, None)])
     extensions = (x509.BasicConstraints(False, None), build_key_usage(False), policies)
     return issue_certificate(
         f"SHAKEN {code}", issuer, *extensions, encode_tn_auth_list(code), **options

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-FILLER_FILE_NAME: Final = "filler"
-FILL_CHUNK_BYTES: Final = (1 << 20, 1 << 12)
+_FILLER_FILE_NAME: Final = "filler"
+_FILL_CHUNK_BYTES: Final = (1 << 20, 1 << 12)
 
 
 def can_mount_filesystems() -> bool:
@@ -33,9 +33,9 @@ def small_disk(directory: Path, mebibytes: int) -> Iterator[None]:
 def fill_disk(directory: Path) -> int:
     """Fill the file system completely and return the number of bytes allocated."""
     allocated = 0
-    descriptor = os.open(directory / FILLER_FILE_NAME, os.O_CREAT | os.O_WRONLY)
+    descriptor = os.open(directory / _FILLER_FILE_NAME, os.O_CREAT | os.O_WRONLY)
     try:
-        for size in FILL_CHUNK_BYTES:
+        for size in _FILL_CHUNK_BYTES:
             try:
                 while True:
                     os.posix_fallocate(descriptor, allocated, size)
@@ -50,4 +50,4 @@ def fill_disk(directory: Path) -> int:
 
 def release_filled_disk_space(directory: Path) -> None:
     """Free the space allocated by `fill_disk`."""
-    (directory / FILLER_FILE_NAME).unlink()
+    (directory / _FILLER_FILE_NAME).unlink()

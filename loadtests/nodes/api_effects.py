@@ -37,8 +37,8 @@ async def on_request(request):
     else:
         request.reply(404)
 """
-ALICE_AOR: Final = "alice@example.com"
-DID_PHONE_NUMBER: Final = "+12125550100"
+_ALICE_AOR: Final = "alice@example.com"
+_DID_PHONE_NUMBER: Final = "+12125550100"
 
 Address = tuple[str, int]
 
@@ -80,19 +80,21 @@ class ProvisioningEffectsCheck:
 
     def _check_user_provisioning(self) -> None:
         # caches "no such user"
-        self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "first")
-        self.api.request_and_assert_status(201, "PUT", f"users/{ALICE_AOR}", {"password": "first"})
-        self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "first")
-        self.api.request_and_assert_status(200, "PUT", f"users/{ALICE_AOR}", {"password": "second"})
-        self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "first")
-        self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "second")
-        self.api.request_and_assert_status(200, "PUT", f"users/{ALICE_AOR}", {})
-        self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "second")
+        self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "first")
+        self.api.request_and_assert_status(201, "PUT", f"users/{_ALICE_AOR}", {"password": "first"})
+        self._expect_on_all_nodes(True, self._can_register, _ALICE_AOR, "first")
+        self.api.request_and_assert_status(
+            200, "PUT", f"users/{_ALICE_AOR}", {"password": "second"}
+        )
+        self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "first")
+        self._expect_on_all_nodes(True, self._can_register, _ALICE_AOR, "second")
+        self.api.request_and_assert_status(200, "PUT", f"users/{_ALICE_AOR}", {})
+        self._expect_on_all_nodes(True, self._can_register, _ALICE_AOR, "second")
         ha1 = hashlib.md5(b"alice:example.com:third").hexdigest()
-        users = [{"id": ALICE_AOR, "ha1": ha1}, {"id": "bob@example.com", "password": "bob's"}]
+        users = [{"id": _ALICE_AOR, "ha1": ha1}, {"id": "bob@example.com", "password": "bob's"}]
         self.api.request_and_assert_status(200, "PATCH", "users", {"put": users})
-        self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "second")
-        self._expect_on_all_nodes(True, self._can_register, ALICE_AOR, "third")
+        self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "second")
+        self._expect_on_all_nodes(True, self._can_register, _ALICE_AOR, "third")
         self._expect_on_all_nodes(True, self._can_register, "bob@example.com", "bob's")
 
     def _check_domain_provisioning(self) -> None:
@@ -118,17 +120,17 @@ class ProvisioningEffectsCheck:
         self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "nobody")
 
     def _check_alias_provisioning(self) -> None:
-        path = f"aliases/{DID_PHONE_NUMBER}@example.com"
-        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
+        path = f"aliases/{_DID_PHONE_NUMBER}@example.com"
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
         self.api.request_and_assert_status(201, "PUT", path, {"user": "bob@example.com"})
-        self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
+        self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
         self.api.request_and_assert_status(204, "DELETE", path)
-        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
         self.api.request_and_assert_status(201, "PUT", path, {"user": "bob@example.com"})
-        self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
-        self.api.request_and_assert_status(200, "PUT", path, {"user": ALICE_AOR})
+        self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
+        self.api.request_and_assert_status(200, "PUT", path, {"user": _ALICE_AOR})
         self._expect_on_all_nodes(
-            "alice got alice", self._dial_and_describe_outcome, DID_PHONE_NUMBER
+            "alice got alice", self._dial_and_describe_outcome, _DID_PHONE_NUMBER
         )
 
     def _check_route_provisioning(self) -> None:
@@ -160,10 +162,10 @@ class ProvisioningEffectsCheck:
         self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "sip:bob@example.net")
         self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, "bob")
         self._expect_on_all_nodes("alice got alice", self._dial_and_describe_outcome, "alice")
-        self.api.request_and_assert_status(204, "DELETE", f"users/{ALICE_AOR}")
-        self._expect_on_all_nodes(False, self._can_register, ALICE_AOR, "third")
+        self.api.request_and_assert_status(204, "DELETE", f"users/{_ALICE_AOR}")
+        self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "third")
         self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "alice")
-        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, DID_PHONE_NUMBER)
+        self._expect_on_all_nodes("404", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
 
     def _expect_on_all_nodes(
         self, expected: object, probe: Callable[..., object], *values: str

@@ -44,9 +44,9 @@ from workers.udp import event_loop, process
 
 # a small table, because a real server scans it once for thousands of calls
 DIALOG_CAPACITY: Final = 256
-AUTH_SETTINGS: Final = "cache_ttl = 86_400\nstale_seconds = 86_400\n"  # outlasts all waves
-UNUSED_CARRIER_ADDRESS: Final = "127.0.9.251:5060"  # for calls to phones
-WORKER_ROW_IN_PROCESS_TABLE, TIMEKEEPER_ROW_IN_PROCESS_TABLE = 1, 2  # in the process table
+_AUTH_SETTINGS: Final = "cache_ttl = 86_400\nstale_seconds = 86_400\n"  # outlasts all waves
+_UNUSED_CARRIER_ADDRESS: Final = "127.0.9.251:5060"  # for calls to phones
+_WORKER_ROW_IN_PROCESS_TABLE, _TIMEKEEPER_ROW_IN_PROCESS_TABLE = 1, 2  # in the process table
 
 
 class BenchmarkCallScenario(NamedTuple):
@@ -126,11 +126,11 @@ class NodeBenchmark(WorkerBenchmark):
             "policy_bytecode": compile_script(config.routing.script),
         }
         self.process_context = ChildProcessContext(
-            lambda: None, process_table_row=WORKER_ROW_IN_PROCESS_TABLE, **common_fields
+            lambda: None, process_table_row=_WORKER_ROW_IN_PROCESS_TABLE, **common_fields
         )
         self.udp = process.UdpWorker(self.process_context)
         timekeeper = ChildProcessContext(
-            lambda: None, process_table_row=TIMEKEEPER_ROW_IN_PROCESS_TABLE, **common_fields
+            lambda: None, process_table_row=_TIMEKEEPER_ROW_IN_PROCESS_TABLE, **common_fields
         )
         self.history = EventHistoryWriter(timekeeper)
         self.dialogs = DialogMaintenance(timekeeper, self.history)
@@ -141,11 +141,11 @@ class NodeBenchmark(WorkerBenchmark):
         if self.kind.server_config_name == "provider":
             policy = settings.provider_policy(self.kind.policy_statement)
             carrier = (
-                UNUSED_CARRIER_ADDRESS
+                _UNUSED_CARRIER_ADDRESS
                 if self.kind.dialled_prefix == SUBSCRIBER_NUMBER_PREFIX
                 else self.callee_hostport
             )
-            sections = settings.provider_settings(carrier, DIALOG_CAPACITY, AUTH_SETTINGS)
+            sections = settings.provider_settings(carrier, DIALOG_CAPACITY, _AUTH_SETTINGS)
         elif self.kind.server_config_name == "trunk":
             policy, sections = (
                 settings.trunk_policy(),

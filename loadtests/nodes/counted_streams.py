@@ -49,11 +49,11 @@ from workers.testing.fake_worker import address
 from workers.udp import event_loop as worker_loop
 from workers.udp.stream_sender import StreamSender
 
-WARMUP_BATCHES: Final = 2  # waves that warm the caches before counting starts
-UNREACHABLY_HIGH_CAPACITY: Final = 1 << 20
+_WARMUP_BATCHES: Final = 2  # waves that warm the caches before counting starts
+_UNREACHABLY_HIGH_CAPACITY: Final = 1 << 20
 
 
-class SocketThatRunsServerLoops:
+class _SocketThatRunsServerLoops:
     """A phone's socket that runs the server's event loops while there is nothing to read."""
 
     def __init__(self, sock: socket.socket, run_event_loops_once: Any) -> None:
@@ -85,7 +85,7 @@ class TcpTlsBenchmark(WorkerBenchmark):
         self.port = sock.getsockname()[1]
         endpoint = Endpoint("127.0.0.1", self.port)
         self.listener = StreamListener(FIRST_STREAM_LISTENER_ID, transport, endpoint, sock)
-        flows, self.mailbox = FlowTable.create(0, 7), Mailbox.open(UNREACHABLY_HIGH_CAPACITY)
+        flows, self.mailbox = FlowTable.create(0, 7), Mailbox.open(_UNREACHABLY_HIGH_CAPACITY)
         flows.reset()
         worker = self.worker_event_loop.worker
         worker.server_identity = ServerIdentity(
@@ -119,12 +119,12 @@ class TcpTlsBenchmark(WorkerBenchmark):
         )
         null_log: Any = SimpleNamespace(debug=lambda *_, **__: None)
         limits = StreamLimits(
-            UNREACHABLY_HIGH_CAPACITY,
-            UNREACHABLY_HIGH_CAPACITY,
-            UNREACHABLY_HIGH_CAPACITY,
+            _UNREACHABLY_HIGH_CAPACITY,
+            _UNREACHABLY_HIGH_CAPACITY,
+            _UNREACHABLY_HIGH_CAPACITY,
             lambda _: True,
-            UNREACHABLY_HIGH_CAPACITY,
-            UNREACHABLY_HIGH_CAPACITY,
+            _UNREACHABLY_HIGH_CAPACITY,
+            _UNREACHABLY_HIGH_CAPACITY,
             600.0,
             213.0,
         )
@@ -179,7 +179,7 @@ class TcpTlsBenchmark(WorkerBenchmark):
                             benchmark.run_event_loops_once()
                     sock.setblocking(True)
                 benchmark.run_event_loops_once()
-                self.sock: Any = SocketThatRunsServerLoops(sock, benchmark.run_event_loops_once)
+                self.sock: Any = _SocketThatRunsServerLoops(sock, benchmark.run_event_loops_once)
                 self.address = "{}:{}".format(*sock.getsockname())
                 kind = self.transport.lower()
                 self.contact = f"<sip:{self.user}@{self.address};transport={kind}>"
@@ -201,8 +201,8 @@ def run_batches(benchmark: TcpTlsBenchmark, mode: str, batch_count: int) -> None
         for _ in range(benchmark.batch_size * (2 if mode == "call" else 1))
     ]
     register_all_phones(phones)
-    for index in range(batch_count + WARMUP_BATCHES):
-        if index == WARMUP_BATCHES:
+    for index in range(batch_count + _WARMUP_BATCHES):
+        if index == _WARMUP_BATCHES:
             benchmark.valgrind_counter.send_request_to_valgrind(
                 ValgrindInstructionCounter.START_INSTRUMENTATION_REQUEST
             )
@@ -220,7 +220,7 @@ def run_batches(benchmark: TcpTlsBenchmark, mode: str, batch_count: int) -> None
         phone.sock.close()
 
 
-def count_instructions(operation: str, batch_size: int, batch_count: int) -> None:
+def _count_instructions(operation: str, batch_size: int, batch_count: int) -> None:
     """Set up and run one benchmark operation, such as a TCP call, while Valgrind counts its
     instructions.
     """
@@ -236,7 +236,7 @@ def count_instructions(operation: str, batch_size: int, batch_count: int) -> Non
             )
             benchmark = kind(Path(name), operation, batch_size // parts)
             counted_worker.run_batches(
-                benchmark, operation, batch_count * parts, WARMUP_BATCHES * parts
+                benchmark, operation, batch_count * parts, _WARMUP_BATCHES * parts
             )
             return
         benchmark = TcpTlsBenchmark(Path(name), {"tcp": TCP, "tls": TLS}[transport], batch_size)
@@ -251,7 +251,7 @@ def main(batch_size: str, batch_count: str, *operations: str) -> int:
     for operation in operations:
         pid = os.fork()
         if not pid:
-            count_instructions(operation, int(batch_size), int(batch_count))
+            _count_instructions(operation, int(batch_size), int(batch_count))
             os._exit(0)
         print(pid, flush=True)
         if os.waitpid(pid, 0)[1]:

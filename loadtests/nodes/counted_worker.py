@@ -42,16 +42,16 @@ REGISTER_TEMPLATE_BY_VENDOR: Final = {  # REGISTER template per phone vendor
     path.stem: path.read_text().replace("\n", "\r\n")
     for path in sorted((Path(__file__).parents[1] / "phones" / "makes").glob("*.txt"))
 }
-PHONE_ADDRESS_BEHIND_NAT: Final = "192.168.1.17:5062"  # the phone's private address behind NAT
+_PHONE_ADDRESS_BEHIND_NAT: Final = "192.168.1.17:5062"  # the phone's private address behind NAT
 # headers copied into a response
 HEADERS_TO_ECHO_PATTERN: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")
 
 
-TOPOLOGY_HIDING_ACTIONS: Final = {  # call type -> what the policy does before routing
+_TOPOLOGY_HIDING_ACTIONS: Final = {  # call type -> what the policy does before routing
     "hidden": lambda request: request.hide(call_id=True),
     "between": lambda request: request.stand_between(),
 }
-NON_CALL_OPERATIONS: Final = (
+_NON_CALL_OPERATIONS: Final = (
     "options",
     "register",
     "restarted",
@@ -104,7 +104,7 @@ class ValgrindInstructionCounter:
         self._client_request_function(self._argument_pointer_by_request[request])
 
 
-class StubDnsResolver:
+class _StubDnsResolver:
     """A stand-in for the worker's DNS resolver. The benchmarks never make a DNS query."""
 
     active_lookups: Final[dict[int, Any]] = {}
@@ -143,13 +143,13 @@ class WorkerBenchmark:
         self, directory: Path, operation: str
     ) -> event_loop.WorkerEventLoop:
         """Create a worker with the default policy and the features that `operation` needs."""
-        is_tracked = operation in ("tracked", *TOPOLOGY_HIDING_ACTIONS)
+        is_tracked = operation in ("tracked", *_TOPOLOGY_HIDING_ACTIONS)
         dialogs = DialogSettings(enabled=True, capacity=2_000) if is_tracked else None
         policy = load_policy(DEFAULT_SCRIPT)
-        if operation in TOPOLOGY_HIDING_ACTIONS:
+        if operation in _TOPOLOGY_HIDING_ACTIONS:
             policy = RoutingScript(
-                wrap_policy_with_topology_hiding(
-                    TOPOLOGY_HIDING_ACTIONS[operation], policy.on_request
+                _wrap_policy_with_topology_hiding(
+                    _TOPOLOGY_HIDING_ACTIONS[operation], policy.on_request
                 )
             )
         worker = FakeWorker(
@@ -175,7 +175,7 @@ class WorkerBenchmark:
             inbox,
             wake_fd,
             readers,
-            StubDnsResolver(),
+            _StubDnsResolver(),
             loop_io.Poller(select.epoll()),
         )
         loop.sockets_being_read = loop.sockets
@@ -301,7 +301,7 @@ class WorkerBenchmark:
             substitutions = {
                 "USER": f"u{i}",
                 "DOMAIN": "example.com",
-                "HOME": PHONE_ADDRESS_BEHIND_NAT,
+                "HOME": _PHONE_ADDRESS_BEHIND_NAT,
                 "CSEQ": f"{cseq}",
                 "TAG": f"t{i}",
                 "CALL": f"c17f3{i}",
@@ -375,7 +375,7 @@ class WorkerBenchmark:
         return self.build_request(method, uri, call, to, cseq=cseq, user=user, headers=headers)
 
 
-def wrap_policy_with_topology_hiding(hide: Callable[[Any], None], policy: Policy) -> Policy:
+def _wrap_policy_with_topology_hiding(hide: Callable[[Any], None], policy: Policy) -> Policy:
     """Return a policy that enables topology hiding on each initial INVITE by calling `hide`, and
     then runs `policy`.
     """
@@ -424,7 +424,7 @@ def run_batches(
     benchmark: WorkerBenchmark, operation: str, batch_count: int, warmup_batch_count: int = 2
 ) -> None:
     """Send the warm-up batches of operations, then the batches whose instructions are counted."""
-    calls = operation not in NON_CALL_OPERATIONS
+    calls = operation not in _NON_CALL_OPERATIONS
     uri, register = "sip:example.com", benchmark.send_register_batch
     if operation in REGISTER_TEMPLATE_BY_VENDOR:
         uri = REGISTER_TEMPLATE_BY_VENDOR[operation].split()[1].replace("@DOMAIN@", "example.com")

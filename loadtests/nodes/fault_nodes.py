@@ -17,7 +17,7 @@ from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from proxy.errors import SipherdError
 from workers.control.client import send_command
 
-CLOCK_SHIFT_C_FILE: Final = Path(__file__).with_name("shifted_clock.c")
+_CLOCK_SHIFT_C_FILE: Final = Path(__file__).with_name("shifted_clock.c")
 CLUSTER_PORT: Final = 7100
 NODE_CONFIG_TEMPLATE: Final = """
 [node]
@@ -46,11 +46,11 @@ seed_fallback_interval = 1
 """
 
 
-def build_clock_shift_library(directory: Path) -> Path:
+def _build_clock_shift_library(directory: Path) -> Path:
     """Compile the library that shifts the wall clock and return its path."""
     library = directory / "shifted_clock.so"
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC"]
-    subprocess.run(["cc", *flags, "-o", str(library), str(CLOCK_SHIFT_C_FILE), "-ldl"], check=True)
+    subprocess.run(["cc", *flags, "-o", str(library), str(_CLOCK_SHIFT_C_FILE), "-ldl"], check=True)
     return library
 
 
@@ -170,7 +170,7 @@ def make_nodes(
     links: LossyNodeLinks, directory: Path, capacity: int = 10_000, extra_settings: str = ""
 ) -> list[FaultInjectionNode]:
     """Create and configure all nodes without starting them."""
-    clock_shift_library = build_clock_shift_library(directory)
+    clock_shift_library = _build_clock_shift_library(directory)
     keys = {}
     for number in links.nodes:
         public_key, secret_key = zmq.curve_keypair()

@@ -20,9 +20,9 @@ from loadtests.machine.lossy_links import (
 from loadtests.nodes.fault_nodes import FaultInjectionNode
 
 FaultInjectionFunction = Callable[[LossyNodeLinks, list[FaultInjectionNode], float], None]
-CLOCK_SKEW_MS: Final = 300_000
-WORKER_REPLACEMENT_WAIT_S: Final = 13.0  # hang_seconds plus a margin
-KILL_INTERVAL_S: Final = 0.7
+_CLOCK_SKEW_MS: Final = 300_000
+_WORKER_REPLACEMENT_WAIT_S: Final = 13.0  # hang_seconds plus a margin
+_KILL_INTERVAL_S: Final = 0.7
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class ClusterFaultScenario:
     phones_stop_before_fault_ends: bool = False
 
 
-def make_packet_loss_fault(loss_fraction: float, delay_ms: float = 0.0) -> FaultInjectionFunction:
+def _make_packet_loss_fault(loss_fraction: float, delay_ms: float = 0.0) -> FaultInjectionFunction:
     """Return a fault in which all links lose this fraction of their packets."""
 
     def fault(links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float) -> None:
@@ -50,7 +50,7 @@ def make_packet_loss_fault(loss_fraction: float, delay_ms: float = 0.0) -> Fault
     return fault
 
 
-def cut_link_one_way(
+def _cut_link_one_way(
     links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Drop all packets from node 1 to node 2, but not the other way."""
@@ -59,7 +59,7 @@ def cut_link_one_way(
     links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
-def partition_first_node(
+def _partition_first_node(
     links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Partition node 1 from all other nodes."""
@@ -69,7 +69,7 @@ def partition_first_node(
     links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
-def cut_direct_link(
+def _cut_direct_link(
     links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Cut the link between nodes 1 and 2, so that they can only communicate via node 3."""
@@ -78,17 +78,17 @@ def cut_direct_link(
     links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
-def flap_first_node_links(
+def _flap_first_node_links(
     links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Repeatedly partition and reconnect node 1."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
-        partition_first_node(links, nodes, 1.0)
+        _partition_first_node(links, nodes, 1.0)
         time.sleep(0.6)
 
 
-def freeze_last_node(
+def _freeze_last_node(
     _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Freeze all processes of the last node with SIGSTOP."""
@@ -97,7 +97,7 @@ def freeze_last_node(
     nodes[-1].resume_all_processes()
 
 
-def freeze_clusterer(
+def _freeze_clusterer(
     _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Freeze the last node's cluster replication process with SIGSTOP. The supervisor replaces the
@@ -110,14 +110,14 @@ def freeze_clusterer(
         os.kill(pid, signal.SIGCONT)
 
 
-def freeze_worker(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
+def _freeze_worker(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
     """Freeze a worker of the last node with SIGSTOP until it is replaced."""
     pid = nodes[-1].pids_by_role()["udp worker"][0]
     os.kill(pid, signal.SIGSTOP)
-    time.sleep(max(seconds, WORKER_REPLACEMENT_WAIT_S))
+    time.sleep(max(seconds, _WORKER_REPLACEMENT_WAIT_S))
 
 
-def make_repeated_kill_fault(process_role: str) -> FaultInjectionFunction:
+def _make_repeated_kill_fault(process_role: str) -> FaultInjectionFunction:
     """Return a function that injects this fault: on every node, the processes with the role
     `process_role` are killed repeatedly. Meanwhile the links between the nodes lose packets.
     """
@@ -134,13 +134,13 @@ def make_repeated_kill_fault(process_role: str) -> FaultInjectionFunction:
                 )
                 with suppress(ProcessLookupError):
                     os.kill(rng.choice(pids), signal.SIGKILL)
-                time.sleep(KILL_INTERVAL_S)
+                time.sleep(_KILL_INTERVAL_S)
         links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
     return fault
 
 
-def kill_and_restart_supervisor(
+def _kill_and_restart_supervisor(
     links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Kill a supervisor and its children with SIGKILL, then restart the node."""
@@ -152,7 +152,7 @@ def kill_and_restart_supervisor(
     links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
-def kill_nodes_in_turn(
+def _kill_nodes_in_turn(
     _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Kill each node in turn with SIGKILL and restart it with its tables intact."""
@@ -163,7 +163,7 @@ def kill_nodes_in_turn(
         time.sleep(1.0)
 
 
-def restart_node_with_empty_state(
+def _restart_node_with_empty_state(
     _links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Kill the last node with SIGKILL, delete its shared-memory tables and restart it. The node
@@ -176,7 +176,7 @@ def restart_node_with_empty_state(
     nodes[-1].start(30.0)
 
 
-def make_clock_jump_fault(shift_ms: int) -> FaultInjectionFunction:
+def _make_clock_jump_fault(shift_ms: int) -> FaultInjectionFunction:
     """Return a fault that shifts the last node's clock and then corrects it."""
 
     def fault(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
@@ -187,19 +187,19 @@ def make_clock_jump_fault(shift_ms: int) -> FaultInjectionFunction:
     return fault
 
 
-def make_clock_skew_fault(shift_ms: int) -> FaultInjectionFunction:
+def _make_clock_skew_fault(shift_ms: int) -> FaultInjectionFunction:
     """Return a fault injection function that shifts the last node's clock by `shift_ms` and then
     cuts node 1 off from the others. The clock is not set back afterwards.
     """
 
     def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
         nodes[-1].shift_clock(shift_ms)
-        partition_first_node(links, nodes, seconds)
+        _partition_first_node(links, nodes, seconds)
 
     return fault
 
 
-def inject_mixed_faults(
+def _inject_mixed_faults(
     links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Inject a random mix of packet loss, link cuts, kills and frozen nodes."""
@@ -214,7 +214,7 @@ def inject_mixed_faults(
         node = rng.choice(nodes)
         kind = rng.choice(("clusterer", "udp worker", "frozen"))
         if kind == "frozen":
-            freeze_last_node(links, [node], 1.5)
+            _freeze_last_node(links, [node], 1.5)
         else:
             for pid in node.pids_by_role().get(kind, []):
                 with suppress(ProcessLookupError):
@@ -223,104 +223,110 @@ def inject_mixed_faults(
     links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
-PROCESS_ROLES_TO_KILL: Final = ("udp worker", "clusterer", "timekeeper", "control")
-ALLOW_LARGE_CLOCK_SKEW_TOML: Final = "max_clock_lead_seconds = 600"
-ALL_SCENARIOS: Final = (
+_PROCESS_ROLES_TO_KILL: Final = ("udp worker", "clusterer", "timekeeper", "control")
+_ALLOW_LARGE_CLOCK_SKEW_TOML: Final = "max_clock_lead_seconds = 600"
+_ALL_SCENARIOS: Final = (
     ClusterFaultScenario(
-        "loss-10", 2, "links lose a tenth of their packets", make_packet_loss_fault(0.1)
+        "loss-10", 2, "links lose a tenth of their packets", _make_packet_loss_fault(0.1)
     ),
     ClusterFaultScenario(
         "loss-30",
         2,
         "links lose 30 % of their packets and delay the rest",
-        make_packet_loss_fault(0.3, 10),
+        _make_packet_loss_fault(0.3, 10),
     ),
     ClusterFaultScenario(
-        "loss-20-of-3", 3, "links lose a fifth of their packets", make_packet_loss_fault(0.2, 5)
+        "loss-20-of-3", 3, "links lose a fifth of their packets", _make_packet_loss_fault(0.2, 5)
     ),
-    ClusterFaultScenario("one-way", 2, "packets from node 1 to node 2 are lost", cut_link_one_way),
+    ClusterFaultScenario("one-way", 2, "packets from node 1 to node 2 are lost", _cut_link_one_way),
     ClusterFaultScenario(
-        "one-way-of-3", 3, "packets from node 1 to node 2 are lost", cut_link_one_way
-    ),
-    ClusterFaultScenario(
-        "partition", 2, "the link is cut; both nodes keep serving", partition_first_node
+        "one-way-of-3", 3, "packets from node 1 to node 2 are lost", _cut_link_one_way
     ),
     ClusterFaultScenario(
-        "partition-of-3", 3, "node 1 is cut off from the others", partition_first_node
+        "partition", 2, "the link is cut; both nodes keep serving", _partition_first_node
     ),
     ClusterFaultScenario(
-        "broken-link", 3, "nodes 1 and 2 reach each other via node 3", cut_direct_link
+        "partition-of-3", 3, "node 1 is cut off from the others", _partition_first_node
     ),
-    ClusterFaultScenario("flapping", 2, "the link flaps", flap_first_node_links),
-    ClusterFaultScenario("frozen", 2, "SIGSTOP of a whole node", freeze_last_node),
+    ClusterFaultScenario(
+        "broken-link", 3, "nodes 1 and 2 reach each other via node 3", _cut_direct_link
+    ),
+    ClusterFaultScenario("flapping", 2, "the link flaps", _flap_first_node_links),
+    ClusterFaultScenario("frozen", 2, "SIGSTOP of a whole node", _freeze_last_node),
     ClusterFaultScenario(
         "frozen-last-words",
         2,
         "SIGSTOP of a whole node, with no traffic afterwards",
-        freeze_last_node,
+        _freeze_last_node,
         phones_stop_before_fault_ends=True,
     ),
     ClusterFaultScenario(
         "partition-last-words",
         2,
         "the link is cut, with no traffic afterwards",
-        partition_first_node,
+        _partition_first_node,
         phones_stop_before_fault_ends=True,
     ),
-    ClusterFaultScenario("frozen-of-3", 3, "SIGSTOP of a whole node", freeze_last_node),
-    ClusterFaultScenario("frozen-clusterer", 2, "SIGSTOP of a clusterer alone", freeze_clusterer),
+    ClusterFaultScenario("frozen-of-3", 3, "SIGSTOP of a whole node", _freeze_last_node),
+    ClusterFaultScenario("frozen-clusterer", 2, "SIGSTOP of a clusterer alone", _freeze_clusterer),
     ClusterFaultScenario(
-        "frozen-worker", 2, "SIGSTOP of a worker", freeze_worker, phones_stop_before_fault_ends=True
+        "frozen-worker",
+        2,
+        "SIGSTOP of a worker",
+        _freeze_worker,
+        phones_stop_before_fault_ends=True,
     ),
     *(
         ClusterFaultScenario(
             f"kill-{kind.replace(' ', '-')}",
             2,
             f"kill -9 of each {kind}",
-            make_repeated_kill_fault(kind),
+            _make_repeated_kill_fault(kind),
         )
-        for kind in PROCESS_ROLES_TO_KILL
+        for kind in _PROCESS_ROLES_TO_KILL
     ),
     ClusterFaultScenario(
-        "kill-supervisor", 2, "kill -9 of a supervisor", kill_and_restart_supervisor
-    ),
-    ClusterFaultScenario("kill-nodes", 2, "kill -9 of each whole node in turn", kill_nodes_in_turn),
-    ClusterFaultScenario(
-        "kill-nodes-of-3", 3, "kill -9 of each whole node in turn", kill_nodes_in_turn
+        "kill-supervisor", 2, "kill -9 of a supervisor", _kill_and_restart_supervisor
     ),
     ClusterFaultScenario(
-        "emptied-node", 2, "a node and its tables are lost", restart_node_with_empty_state
+        "kill-nodes", 2, "kill -9 of each whole node in turn", _kill_nodes_in_turn
+    ),
+    ClusterFaultScenario(
+        "kill-nodes-of-3", 3, "kill -9 of each whole node in turn", _kill_nodes_in_turn
+    ),
+    ClusterFaultScenario(
+        "emptied-node", 2, "a node and its tables are lost", _restart_node_with_empty_state
     ),
     ClusterFaultScenario(
         "clock-ahead",
         2,
         "a clock 300 s ahead, then corrected",
-        make_clock_jump_fault(CLOCK_SKEW_MS),
+        _make_clock_jump_fault(_CLOCK_SKEW_MS),
         False,
     ),
     ClusterFaultScenario(
         "clock-behind",
         2,
         "a clock 300 s behind, then corrected",
-        make_clock_jump_fault(-CLOCK_SKEW_MS),
+        _make_clock_jump_fault(-_CLOCK_SKEW_MS),
         False,
     ),
     ClusterFaultScenario(
         "skew-ahead",
         2,
         "300 s ahead permanently, 600 s allowed, and a partition",
-        make_clock_skew_fault(CLOCK_SKEW_MS),
+        _make_clock_skew_fault(_CLOCK_SKEW_MS),
         False,
-        ALLOW_LARGE_CLOCK_SKEW_TOML,
+        _ALLOW_LARGE_CLOCK_SKEW_TOML,
     ),
     ClusterFaultScenario(
         "skew-behind",
         2,
         "300 s behind permanently, 600 s allowed, and a partition",
-        make_clock_skew_fault(-CLOCK_SKEW_MS),
+        _make_clock_skew_fault(-_CLOCK_SKEW_MS),
         False,
-        ALLOW_LARGE_CLOCK_SKEW_TOML,
+        _ALLOW_LARGE_CLOCK_SKEW_TOML,
     ),
-    ClusterFaultScenario("everything", 3, "loss, cuts, kills, frozen nodes", inject_mixed_faults),
+    ClusterFaultScenario("everything", 3, "loss, cuts, kills, frozen nodes", _inject_mixed_faults),
 )
-SCENARIO_BY_NAME: Final = {each.name: each for each in ALL_SCENARIOS}
+SCENARIO_BY_NAME: Final = {each.name: each for each in _ALL_SCENARIOS}

@@ -33,12 +33,12 @@ from workers.tables.location import LOCATION_FILE
 # retransmitted every 100 ms.
 
 
-RETRANSMIT_INTERVAL_S: Final = 0.1
+_RETRANSMIT_INTERVAL_S: Final = 0.1
 RESPONSE_TIMEOUT_S: Final = 8.0
 _unique_id_counter = itertools.count(1)
 
 
-class PhonePair:
+class _PhonePair:
     """Two scripted phones, a caller and a callee. Each test user is registered with the callee's
     address as its contact, so the callee receives all of the caller's calls.
     """
@@ -59,7 +59,7 @@ class PhonePair:
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             self.caller.send(text)
-            retransmit_at = time.monotonic() + RETRANSMIT_INTERVAL_S
+            retransmit_at = time.monotonic() + _RETRANSMIT_INTERVAL_S
             while (remaining_s := retransmit_at - time.monotonic()) > 0:
                 for packet in self._receive_for_caller(remaining_s):
                     if packet.status >= 200 and packet.get("cseq") == request.get("cseq"):
@@ -128,12 +128,13 @@ class PhonePair:
 WORKER_COUNT: Final = 2
 RECOVERY_TIMEOUT_S: Final = 45.0  # 32 s timers may have to expire before an old worker exits
 START_TIMEOUT_S: Final = 20.0
-MAX_CRASHES: Final = 3  # crashes per server; with more in quick succession, respawning is throttled
+# crashes per server; with more in quick succession, respawning is throttled
+_MAX_CRASHES: Final = 3
 OPTIONS_PROBE_COUNT: Final = 4
 COMMAND_TIMEOUT_S: Final = 5.0  # control command timeout
 # users registered once and never changed
-PREREGISTERED_USER_NAMES: Final = [f"before{number}" for number in range(10)]
-BASE_SERVER_CONFIG_TEMPLATE: Final = """
+_PREREGISTERED_USER_NAMES: Final = [f"before{number}" for number in range(10)]
+_BASE_SERVER_CONFIG_TEMPLATE: Final = """
 [dialog]
 enabled = true
 capacity = 1000
@@ -141,7 +142,7 @@ cdr_file = "{folder}/cdr.jsonl"
 [log]
 level = "info"
 """
-SQLITE_CONFIG_TEMPLATE: Final = """
+_SQLITE_CONFIG_TEMPLATE: Final = """
 [storage]
 urls = ["sqlite:///{folder}/sipherd.db"]
 mode = "single-instance-sql-write-through"
@@ -182,7 +183,7 @@ class SyscallFaultTestBench:
         )
         self.port = free_port()
         self.server: PreloadedSipherd | None = None
-        self.phone_pair = PhonePair(("127.0.0.1", self.port))
+        self.phone_pair = _PhonePair(("127.0.0.1", self.port))
         self.uses_database = False
         self._crash_count = 0
         self._log_offset_at_scenario_start = 0
@@ -202,7 +203,7 @@ class SyscallFaultTestBench:
         directory = self._directory / str(self._created_server_count)
         directory.mkdir()
         settings = (
-            BASE_SERVER_CONFIG_TEMPLATE + (SQLITE_CONFIG_TEMPLATE if uses_database else "")
+            _BASE_SERVER_CONFIG_TEMPLATE + (_SQLITE_CONFIG_TEMPLATE if uses_database else "")
         ).format(folder=directory)
         if uses_database:
             create_tables(f"sqlite:///{directory}/sipherd.db")
@@ -217,7 +218,7 @@ class SyscallFaultTestBench:
             0,
         )
         self.phone_pair.user_to_is_registered = (
-            dict.fromkeys(PREREGISTERED_USER_NAMES, True) if old_runtime_dir is not None else {}
+            dict.fromkeys(_PREREGISTERED_USER_NAMES, True) if old_runtime_dir is not None else {}
         )
         return self.server
 
@@ -226,13 +227,13 @@ class SyscallFaultTestBench:
         if (
             self.server is not None
             and self.uses_database == uses_database
-            and self._crash_count <= MAX_CRASHES
+            and self._crash_count <= _MAX_CRASHES
         ):
             return self.server
         server = self.new_server(uses_database)
         server.start_without_waiting()
         assert server.wait_until_running(START_TIMEOUT_S), server.log
-        for user in PREREGISTERED_USER_NAMES:
+        for user in _PREREGISTERED_USER_NAMES:
             assert self.phone_pair.register(user) == 200, server.log
         return server
 
@@ -301,7 +302,7 @@ class SyscallFaultTestBench:
         )
         return non_workers == expected and len(titles - non_workers) == WORKER_COUNT
 
-    def has_all_processes(self) -> bool:
+    def _has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
         pids = self.child_pids_by_title()
         if not self.are_expected_process_titles(set(pids)) or set(
@@ -338,7 +339,7 @@ class SyscallFaultTestBench:
 
     def _find_service_problems(self) -> list[str]:
         deadline = time.monotonic() + RECOVERY_TIMEOUT_S
-        while not self.has_all_processes():
+        while not self._has_all_processes():
             if time.monotonic() > deadline:
                 return [f"processes are missing: {sorted(self.child_pids_by_title())}"]
             if self.current_server.has_ended():
@@ -363,7 +364,7 @@ class SyscallFaultTestBench:
             problems.append(f"{table.name}: {faults}")
         quarantined = [path.name for path in table.parent.glob("*.bad-*")]
         if quarantined and self.phone_pair.user_to_is_registered.keys() >= {
-            *PREREGISTERED_USER_NAMES
+            *_PREREGISTERED_USER_NAMES
         }:
             problems.append(f"quarantined files: {quarantined}")
         # the control process may crash late

@@ -10,7 +10,7 @@ from loadtests.nodes.servers import PROJECT_ROOT
 
 SHIPPED_CONFIG_PATH: Final = PROJECT_ROOT / "conf" / "failover" / "keepalived.conf"
 # Mimics a pip installation that systemd restarts.
-BOOT_SCRIPT_TEMPLATE: Final = """
+_BOOT_SCRIPT_TEMPLATE: Final = """
 mount -t tmpfs opt /opt
 mkdir -p /opt/sipherd/bin /opt/sipherd/share /run/sipherd
 ln -s {binary} /opt/sipherd/bin/sipherd
@@ -27,7 +27,7 @@ keepalived --dont-fork --log-console --use-file /run/sipherd/keepalived.conf &
 
 def build_boot_script(binary: Path) -> str:
     """Return the script that starts a host's services at boot."""
-    return BOOT_SCRIPT_TEMPLATE.format(binary=binary, failover=SHIPPED_CONFIG_PATH.parent)
+    return _BOOT_SCRIPT_TEMPLATE.format(binary=binary, failover=SHIPPED_CONFIG_PATH.parent)
 
 
 def build_keepalived_config(virtual_ip: str = VIRTUAL_IP, router: int = 77) -> str:

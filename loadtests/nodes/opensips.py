@@ -8,9 +8,9 @@ from typing import Final
 
 from loadtests.nodes.servers import Server, ServerFailed
 
-TM_MODULE_FILE_NAME: Final = "tm.so"
+_TM_MODULE_FILE_NAME: Final = "tm.so"
 # Relative to the binary: the source tree, distribution packages and `make install`.
-MODULE_DIRECTORIES: Final = ("modules", "../lib*/opensips/modules", "../lib/*/opensips/modules")
+_MODULE_DIRECTORIES: Final = ("modules", "../lib*/opensips/modules", "../lib/*/opensips/modules")
 
 
 class OpenSips(Server):
@@ -28,9 +28,9 @@ class OpenSips(Server):
     @property
     def module_directory(self) -> Path:
         """The directory of the OpenSIPS modules."""
-        for candidate in MODULE_DIRECTORIES:
+        for candidate in _MODULE_DIRECTORIES:
             for directory in sorted(self.executable_path.parent.glob(candidate)):
-                if next(directory.rglob(TM_MODULE_FILE_NAME), None):
+                if next(directory.rglob(_TM_MODULE_FILE_NAME), None):
                     return directory.resolve()
         raise ServerFailed(f"no modules were found for {self.executable_path}")
 

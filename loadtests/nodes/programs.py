@@ -43,15 +43,15 @@ class InstalledVersions:
         (dist_info / "METADATA").write_text(
             f"Metadata-Version: 2.1\nName: sipherd\nVersion: {version}\n"
         )
-        self.select_version(version)
+        self._select_version(version)
         return root
 
     def install_from(self, version: str, directory: Path) -> None:
         """Install and select a version that is already compiled in `directory`."""
         (self.directory / version).symlink_to(directory.resolve())
-        self.select_version(version)
+        self._select_version(version)
 
-    def select_version(self, version: str) -> None:
+    def _select_version(self, version: str) -> None:
         """Atomically point `current_symlink` to a version."""
         link = self.directory / "link"
         link.symlink_to(version)

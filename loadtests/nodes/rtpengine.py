@@ -16,7 +16,7 @@ from proxy.features.media.bencode import bencode_dumps, bencode_loads
 
 # two relays on one address would use the same RTP ports
 HOST, SECOND_RELAY_HOST = unique_loopback_address(1), unique_loopback_address(2)
-RTP_PORTS = (30_000, 45_000)
+_RTP_PORTS = (30_000, 45_000)
 _ng_cookie_counter = count(1)
 
 
@@ -50,7 +50,7 @@ class Rtpengine:
             *(f"--interface={interface}" for interface in self.interfaces),
             *(f"--listen-ng={self.address}", "--delete-delay=0"),
             *(f"--recording-dir={self.recordings_dir}", "--recording-method=pcap"),
-            *(f"--port-min={RTP_PORTS[0]}", f"--port-max={RTP_PORTS[1]}"),
+            *(f"--port-min={_RTP_PORTS[0]}", f"--port-max={_RTP_PORTS[1]}"),
         ]
         with self.log_path.open("wb") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log)

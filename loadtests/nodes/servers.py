@@ -24,9 +24,9 @@ from workers.control.client import send_command
 PROJECT_ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
 NO_LOAD_SHEDDING_TOML = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
-SHUTDOWN_DRAIN_S = 1  # do not wait for transactions left over from a run
-ALL_PROCESSES_UP_LOG_TEXT = " running udp="
-ALL_PROCESSES_UP_TIMEOUT_S = 5.0  # counted from the first worker's response
+_SHUTDOWN_DRAIN_S = 1  # do not wait for transactions left over from a run
+_ALL_PROCESSES_UP_LOG_TEXT = " running udp="
+_ALL_PROCESSES_UP_TIMEOUT_S = 5.0  # counted from the first worker's response
 _options_ping_id_counter = itertools.count()
 
 
@@ -219,7 +219,7 @@ class Sipherd(Server):
             f"runtime_dir = {json.dumps(str(self.runtime_dir))}\n"
             f"[listen]\nudp = {json.dumps(listen)}\n{streams}"
             f"[workers]\nudp = {self.udp_worker_count}\n"
-            f"drain_seconds = {SHUTDOWN_DRAIN_S}\n"
+            f"drain_seconds = {_SHUTDOWN_DRAIN_S}\n"
             f"[location]\ncapacity = {capacity}\n"
         ) + ("" if self.sheds_load else NO_LOAD_SHEDDING_TOML)
 
@@ -228,11 +228,11 @@ class Sipherd(Server):
 
     def start(self, timeout_s: float = 60.0) -> float:
         """Start the server and also wait until its log reports that all processes are up."""
-        running_count = self.log.count(ALL_PROCESSES_UP_LOG_TEXT)
+        running_count = self.log.count(_ALL_PROCESSES_UP_LOG_TEXT)
         elapsed_s = super().start(timeout_s)
-        deadline = time.monotonic() + ALL_PROCESSES_UP_TIMEOUT_S
+        deadline = time.monotonic() + _ALL_PROCESSES_UP_TIMEOUT_S
         while (
-            self.log.count(ALL_PROCESSES_UP_LOG_TEXT) == running_count
+            self.log.count(_ALL_PROCESSES_UP_LOG_TEXT) == running_count
             and time.monotonic() < deadline
         ):
             time.sleep(0.005)

@@ -68,11 +68,11 @@ def main() -> None:
             import_module(request["load"])
             result = 0
         elif (result := os.fork()) == 0:
-            run_in_child(request)
+            _run_in_child(request)
         print(result, flush=True)
 
 
-def run_in_child(request: dict[str, Any]) -> None:
+def _run_in_child(request: dict[str, Any]) -> None:
     """Run the requested program in this forked process. Never returns."""
     status = 1
     try:
@@ -84,8 +84,8 @@ def run_in_child(request: dict[str, Any]) -> None:
         if request["environment"] is not None:
             os.environ.clear()
             os.environ.update(request["environment"])
-        select_fault_target_processes(request["who"])
-        status = run_python_command(request["words"])
+        _select_fault_target_processes(request["who"])
+        status = _run_python_command(request["words"])
     except SystemExit as error:
         status = error.code if isinstance(error.code, int) else 1
     except BaseException:  # noqa: BLE001 - the caller sees it by the status and in the log
@@ -94,7 +94,7 @@ def run_in_child(request: dict[str, Any]) -> None:
         os._exit(status)
 
 
-def run_python_command(argv: list[str]) -> int:
+def _run_python_command(argv: list[str]) -> int:
     """Run a Python command line in this process; `-m workers` uses the preloaded modules."""
     sys.orig_argv = [sys.executable, *argv]
     if argv[:2] == ["-m", "workers"]:
@@ -108,7 +108,7 @@ def run_python_command(argv: list[str]) -> int:
     return 0
 
 
-def select_fault_target_processes(fault_target: str) -> None:
+def _select_fault_target_processes(fault_target: str) -> None:
     """Select the processes whose system calls are made to fail: this one ("itself") or those that
     it starts ("children").
     """

@@ -200,7 +200,7 @@ class Callee:
         elif packet.method == "BYE":
             call.ended_event.set()
         elif packet.method == "CANCEL" and call.is_ringing:
-            self.spawn_task(self.send_final_response(call, "487 Request Terminated"))
+            self._spawn_task(self.send_final_response(call, "487 Request Terminated"))
 
     def on_invite(self, packet: Packet, call: IncomingCall | None) -> None:
         """Handle an initial INVITE: a new call, a retransmission or a merged request."""
@@ -208,7 +208,7 @@ class Callee:
             call = self.calls[packet.get("call-id")] = IncomingCall(packet)
             self.ring(call)
             if call.scenario_name != "cancel":
-                self.spawn_task(self.answer_or_reject(call))
+                self._spawn_task(self.answer_or_reject(call))
         else:
             self.counters.merged_request_count += packet.branch != call.invite.branch
             if call.last_response:
@@ -247,7 +247,7 @@ class Callee:
                     self.phone_socket.send(final)
         self.counters.failures.append(f"callee {call.id}: no ACK for {status}")
 
-    def spawn_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def _spawn_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(coroutine)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)

@@ -7,7 +7,7 @@ import re
 
 from loadtests.phones.wire import Packet
 
-HASH_FUNCTION_BY_ALGORITHM = {"MD5": hashlib.md5, "SHA-256": hashlib.sha256}
+_HASH_FUNCTION_BY_ALGORITHM = {"MD5": hashlib.md5, "SHA-256": hashlib.sha256}
 _DIGEST_PARAM_PATTERN = re.compile(r'(\w+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
 
 
@@ -37,7 +37,7 @@ class Credentials:
             }
             if (
                 scheme.lower() == "digest"
-                and params.get("algorithm", "MD5") in HASH_FUNCTION_BY_ALGORITHM
+                and params.get("algorithm", "MD5") in _HASH_FUNCTION_BY_ALGORITHM
             ):
                 supported.append(params)
         if supported:
@@ -53,7 +53,7 @@ class Credentials:
         algorithm = self.challenge.get("algorithm", "MD5")
 
         def digest(*parts: str) -> str:
-            return HASH_FUNCTION_BY_ALGORITHM[algorithm](":".join(parts).encode()).hexdigest()
+            return _HASH_FUNCTION_BY_ALGORITHM[algorithm](":".join(parts).encode()).hexdigest()
 
         ha1, ha2 = digest(self.user, realm, self.password), digest(method, uri)
         text = (

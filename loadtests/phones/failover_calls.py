@@ -44,7 +44,7 @@ class FailoverEvents:
         self.hang_up_allowed = asyncio.Event()
 
 
-class CseqChecker:
+class _CseqChecker:
     """Checks that the CSeq of in-dialog requests never decreases (RFC 3261 §12.2.2)."""
 
     def __init__(self) -> None:
@@ -78,7 +78,7 @@ class FailoverCallee(Callee):
     ) -> None:
         super().__init__(phone_socket, counters, rng)
         self.failover_events = failover_events
-        self.cseq_checker = CseqChecker()
+        self.cseq_checker = _CseqChecker()
 
     def handle(self, packet: Packet) -> None:
         if packet.tag("to") and packet.method != "ACK":  # in-dialog request
@@ -122,7 +122,7 @@ class FailoverCall(OutgoingCall):
     ) -> None:
         super().__init__(phone_socket, user, kind, phone.counters, phone.rng)
         self.failover_events, self.phone = phone.failover_events, phone
-        self.cseq_checker = CseqChecker()
+        self.cseq_checker = _CseqChecker()
         self.ready_for_failover = asyncio.Event()  # ringing or established: ready for the failover
         self.is_up = False
 

@@ -12,14 +12,17 @@ from typing import Any
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Server, parse_last_json_line
 
-PHONES_DIR = Path(__file__).parent
-C_HEADER_FILES = (PHONES_DIR / "sip_load.h", PHONES_DIR.parents[1] / "proxy" / "sip" / "hashes.h")
+_PHONES_DIR = Path(__file__).parent
+_C_HEADER_FILES = (
+    _PHONES_DIR / "sip_load.h",
+    _PHONES_DIR.parents[1] / "proxy" / "sip" / "hashes.h",
+)
 
 
 def compile_load_generator(name: str = "generator") -> Path:
     """Compile `name`.c, once per version of its source, and return the binary's path."""
-    source = PHONES_DIR / f"{name}.c"
-    sources = b"".join(path.read_bytes() for path in (source, *C_HEADER_FILES))
+    source = _PHONES_DIR / f"{name}.c"
+    sources = b"".join(path.read_bytes() for path in (source, *_C_HEADER_FILES))
     source_hash = hashlib.sha256(sources).hexdigest()[:16]
     directory = Path(tempfile.gettempdir()) / "sipherd-loadtests"
     directory.mkdir(exist_ok=True)

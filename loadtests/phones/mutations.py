@@ -8,12 +8,12 @@ from collections.abc import Callable
 
 from loadtests.nodes.servers import DOMAIN
 
-MESSAGE_NUMBER_PLACEHOLDER = b"%NUMBER%"  # eight bytes, replaced by a number of eight digits
+_MESSAGE_NUMBER_PLACEHOLDER = b"%NUMBER%"  # eight bytes, replaced by a number of eight digits
 SDP = (
     b"v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     b"m=audio 9 RTP/AVP 0\r\n"
 )
-FUZZ_TOKENS = [
+_FUZZ_TOKENS = [
     b"\0",
     b"\r",
     b"\n",
@@ -66,7 +66,7 @@ FUZZ_TOKENS = [
     b"Max-Forwards: 0\r\n",
     b"Proxy-Require: x\r\n",
 ]
-FUZZ_NUMBERS = [
+_FUZZ_NUMBERS = [
     b"0",
     b"-1",
     b"+5",
@@ -85,7 +85,7 @@ FUZZ_NUMBERS = [
     b"9" * 40,
     b"",
 ]
-COMPACT_HEADER_NAMES = {
+_COMPACT_HEADER_NAMES = {
     b"Via": b"v",
     b"From": b"f",
     b"To": b"t",
@@ -100,10 +100,10 @@ COMPACT_HEADER_NAMES = {
 def build_request_template(
     method: str, user: str, local: str, extra: str = "", body: bytes = b"", uri: str = ""
 ) -> bytes:
-    """Build a valid request template with `MESSAGE_NUMBER_PLACEHOLDER` in its Call-ID, branch, tag
+    """Build a valid request template with `_MESSAGE_NUMBER_PLACEHOLDER` in its Call-ID, branch, tag
     and CSeq.
     """
-    aor, mark = f"sip:{user}@{DOMAIN}", MESSAGE_NUMBER_PLACEHOLDER.decode()
+    aor, mark = f"sip:{user}@{DOMAIN}", _MESSAGE_NUMBER_PLACEHOLDER.decode()
     kind = "Content-Type: application/sdp\r\n" if body else ""
     target = uri or (f"sip:{DOMAIN}" if method in {"REGISTER", "OPTIONS"} else aor)
     return (
@@ -115,17 +115,17 @@ def build_request_template(
 
 
 def instantiate_template(template: bytes, number: int) -> bytes:
-    """Make a unique message from a template by replacing `MESSAGE_NUMBER_PLACEHOLDER` with a
+    """Make a unique message from a template by replacing `_MESSAGE_NUMBER_PLACEHOLDER` with a
     number.
     """
-    return template.replace(MESSAGE_NUMBER_PLACEHOLDER, b"%08d" % (10_000_000 + number))
+    return template.replace(_MESSAGE_NUMBER_PLACEHOLDER, b"%08d" % (10_000_000 + number))
 
 
 def build_template_corpus(local: str, server: str) -> list[bytes]:
     """Return the valid SIP messages that the fuzzer mutates, one or more of each kind. `local` and
     `server` are the `host:port` of the sender and of the server.
     """
-    mark = MESSAGE_NUMBER_PLACEHOLDER.decode()
+    mark = _MESSAGE_NUMBER_PLACEHOLDER.decode()
     contact = f"Contact: <sip:mutant@{local}>\r\n"
     many_contacts = (
         f"Contact: <sip:a@{local}>;q=0.5, <sip:b@{local};x=%41>;expires=60;q=1.0\r\n"
@@ -157,7 +157,7 @@ def build_template_corpus(local: str, server: str) -> list[bytes]:
             f"{local};branch=z9hG4bKp{mark}\r\nf: <sip:a@{DOMAIN}>;tag=1\r\nt: <sip:b@{DOMAIN}>\r\n"
             f"i: p{mark}\r\nCSeq: 1 INVITE\r\nl: 0\r\n\r\n"
         ).encode(),
-        b"\0\1\0\0\x21\x12\xa4\x42abcd" + MESSAGE_NUMBER_PLACEHOLDER,
+        b"\0\1\0\0\x21\x12\xa4\x42abcd" + _MESSAGE_NUMBER_PLACEHOLDER,
     ]
 
 
@@ -167,23 +167,23 @@ class SipMessageFuzzer:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.mutations: list[Callable[[bytearray], bytes | bytearray]] = [
-            self.flip_bits,
-            self.replace_bytes,
-            self.delete_span,
-            self.repeat_span,
-            self.insert_token,
-            self.insert_token,
-            self.change_number,
-            self.change_number,
-            self.drop_line,
-            self.repeat_line,
-            self.swap_lines,
+            self._flip_bits,
+            self._replace_bytes,
+            self._delete_span,
+            self._repeat_span,
+            self._insert_token,
+            self._insert_token,
+            self._change_number,
+            self._change_number,
+            self._drop_line,
+            self._repeat_line,
+            self._swap_lines,
             self.truncate,
-            self.use_compact_header_name,
-            self.add_space_before_colon,
-            self.fold_line,
-            self.use_bare_line_endings,
-            self.insert_long_filler,
+            self._use_compact_header_name,
+            self._add_space_before_colon,
+            self._fold_line,
+            self._use_bare_line_endings,
+            self._insert_long_filler,
         ]
 
     def mutate(self, data: bytes, other: bytes) -> bytes:
@@ -198,58 +198,58 @@ class SipMessageFuzzer:
                 mutated = rng.choice(self.mutations)(bytearray(mutated))
         return bytes(mutated[:65_507])
 
-    def random_span(self, data: bytearray, max_length: int = 60) -> tuple[int, int]:
+    def _random_span(self, data: bytearray, max_length: int = 60) -> tuple[int, int]:
         start = self.rng.randrange(len(data))
         return start, min(len(data), start + self.rng.randint(1, max_length))
 
-    def flip_bits(self, data: bytearray) -> bytearray:
+    def _flip_bits(self, data: bytearray) -> bytearray:
         for _ in range(self.rng.randint(1, 4)):
             data[self.rng.randrange(len(data))] ^= 1 << self.rng.randrange(8)
         return data
 
-    def replace_bytes(self, data: bytearray) -> bytearray:
-        start, end = self.random_span(data, 8)
+    def _replace_bytes(self, data: bytearray) -> bytearray:
+        start, end = self._random_span(data, 8)
         data[start:end] = self.rng.randbytes(end - start)
         return data
 
-    def delete_span(self, data: bytearray) -> bytearray:
-        start, end = self.random_span(data)
+    def _delete_span(self, data: bytearray) -> bytearray:
+        start, end = self._random_span(data)
         del data[start:end]
         return data
 
-    def repeat_span(self, data: bytearray) -> bytearray:
-        start, end = self.random_span(data)
+    def _repeat_span(self, data: bytearray) -> bytearray:
+        start, end = self._random_span(data)
         data[end:end] = data[start:end] * self.rng.randint(1, 5)
         return data
 
-    def insert_token(self, data: bytearray) -> bytearray:
+    def _insert_token(self, data: bytearray) -> bytearray:
         position = self.rng.randrange(len(data) + 1)
-        data[position:position] = self.rng.choice(FUZZ_TOKENS)
+        data[position:position] = self.rng.choice(_FUZZ_TOKENS)
         return data
 
-    def change_number(self, data: bytearray) -> bytearray:
+    def _change_number(self, data: bytearray) -> bytearray:
         matches = list(re.finditer(rb"\d+", data))
         if matches:
             start, end = self.rng.choice(matches).span()
-            data[start:end] = self.rng.choice(FUZZ_NUMBERS)
+            data[start:end] = self.rng.choice(_FUZZ_NUMBERS)
         return data
 
-    def split_message_into_lines(self, data: bytearray) -> list[bytes]:
+    def _split_message_into_lines(self, data: bytearray) -> list[bytes]:
         return bytes(data).split(b"\r\n")
 
-    def drop_line(self, data: bytearray) -> bytes:
-        lines = self.split_message_into_lines(data)
+    def _drop_line(self, data: bytearray) -> bytes:
+        lines = self._split_message_into_lines(data)
         del lines[self.rng.randrange(len(lines))]
         return b"\r\n".join(lines)
 
-    def repeat_line(self, data: bytearray) -> bytes:
-        lines = self.split_message_into_lines(data)
+    def _repeat_line(self, data: bytearray) -> bytes:
+        lines = self._split_message_into_lines(data)
         index = self.rng.randrange(len(lines))
         lines[index:index] = [lines[index]] * self.rng.choice((1, 1, 2, 10, 100))
         return b"\r\n".join(lines)
 
-    def swap_lines(self, data: bytearray) -> bytes:
-        lines = self.split_message_into_lines(data)
+    def _swap_lines(self, data: bytearray) -> bytes:
+        lines = self._split_message_into_lines(data)
         a, b = self.rng.randrange(len(lines)), self.rng.randrange(len(lines))
         lines[a], lines[b] = lines[b], lines[a]
         return b"\r\n".join(lines)
@@ -257,25 +257,25 @@ class SipMessageFuzzer:
     def truncate(self, data: bytearray) -> bytearray:
         return data[: self.rng.randrange(len(data))]
 
-    def use_compact_header_name(self, data: bytearray) -> bytes:
-        name = self.rng.choice(list(COMPACT_HEADER_NAMES))
+    def _use_compact_header_name(self, data: bytearray) -> bytes:
+        name = self.rng.choice(list(_COMPACT_HEADER_NAMES))
         return bytes(data).replace(
-            b"\r\n" + name + b":", b"\r\n" + COMPACT_HEADER_NAMES[name] + b":"
+            b"\r\n" + name + b":", b"\r\n" + _COMPACT_HEADER_NAMES[name] + b":"
         )
 
-    def add_space_before_colon(self, data: bytearray) -> bytes:
+    def _add_space_before_colon(self, data: bytearray) -> bytes:
         space = self.rng.choice((b" :", b"\t:", b"\0:", b"\x0b:", b" \r\n :"))
         return bytes(data).replace(b":", space, self.rng.randint(1, 6))
 
-    def fold_line(self, data: bytearray) -> bytes:
+    def _fold_line(self, data: bytearray) -> bytes:
         separator = self.rng.choice((b" ", b";", b","))
         return bytes(data).replace(separator, b"\r\n " + separator, self.rng.randint(1, 5))
 
-    def use_bare_line_endings(self, data: bytearray) -> bytes:
+    def _use_bare_line_endings(self, data: bytearray) -> bytes:
         end = self.rng.choice((b"\n", b"\r"))
         return bytes(data).replace(b"\r\n", end, self.rng.randint(1, 20))
 
-    def insert_long_filler(self, data: bytearray) -> bytearray:
+    def _insert_long_filler(self, data: bytearray) -> bytearray:
         position = self.rng.randrange(len(data) + 1)
         size = self.rng.choice((300, 1_500, 5_000, 20_000, 60_000))
         filler = self.rng.choice((b"A", b"%41", b";a=b", b"X: y\r\n", b"\r\n ", b"<"))

@@ -90,7 +90,7 @@ class SharedUdpTransport:
     def dispatch(self, data: bytes, send_back: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
         self.send_function_for_last_source, packet = send_back, Packet(data)
-        if party := self.party_by_user.get(addressed_user(packet)) or self.party_by_user.get(""):
+        if party := self.party_by_user.get(_addressed_user(packet)) or self.party_by_user.get(""):
             party.on_message(packet)
 
 
@@ -149,7 +149,7 @@ class SharedStreamTransport(SharedUdpTransport):
             return connection.recv(65_535)
 
 
-def addressed_user(message: Packet) -> str:
+def _addressed_user(message: Packet) -> str:
     """Return the name of the simulated user to whom a received request or response must be
     delivered.
     """
@@ -158,7 +158,7 @@ def addressed_user(message: Packet) -> str:
     return message.uri.removeprefix("sip:").partition("@")[0]
 
 
-def has_valid_credentials(credentials: Credentials, request: Packet) -> bool:
+def _has_valid_credentials(credentials: Credentials, request: Packet) -> bool:
     """Return True if a request has a valid digest response for the credentials."""
     authorization = request.get("Authorization") or request.get("Proxy-Authorization")
     params = dict(re.findall(r'(\w+)="([^"]*)"', authorization))
@@ -222,9 +222,9 @@ class Party:
             message.status or message.method == "ACK"
         ):  # a provisional response also stops retransmission
             self.shared_transport.pending_retransmissions.pop(name, None)
-        if 0 < message.status < 200 or self.challenge_if_needed(message, name):
+        if 0 < message.status < 200 or self._challenge_if_needed(message, name):
             return
-        is_new = self.record_message(message)
+        is_new = self._record_message(message)
         if message.status:
             if name in self.ack_by_transaction:  # the ACK was lost
                 self.shared_transport.send(self.ack_by_transaction[name])
@@ -249,7 +249,7 @@ class Party:
         if is_new:
             self.after_response_callback(message)
 
-    def challenge_if_needed(self, request: Packet, transaction_key: tuple[str, ...]) -> bool:
+    def _challenge_if_needed(self, request: Packet, transaction_key: tuple[str, ...]) -> bool:
         """Send a digest challenge for an unauthenticated request.
 
         Return True if the message has been dealt with: it was challenged, or is the ACK for a
@@ -261,7 +261,7 @@ class Party:
             request.status
             or not self.credentials
             or request.method == "OPTIONS"
-            or has_valid_credentials(self.credentials, request)
+            or _has_valid_credentials(self.credentials, request)
         ):
             return False
         self.challenged_transactions.add(transaction_key)
@@ -276,7 +276,7 @@ class Party:
         )
         return True
 
-    def record_message(self, message: Packet) -> bool:
+    def _record_message(self, message: Packet) -> bool:
         """Record a message and return True unless it is a retransmission."""
         with self.message_arrival_condition:
             is_new = all(packet.data != message.data for packet in self.received_messages)
@@ -285,7 +285,7 @@ class Party:
                 self.message_arrival_condition.notify_all()
         return is_new
 
-    def wait_for_messages(
+    def _wait_for_messages(
         self, find_messages: Callable[[], list[Packet]], *args: str
     ) -> list[Packet]:
         """Wait until `find_messages` returns some messages, and return them."""
@@ -327,7 +327,7 @@ class Party:
     def await_response(self, text: str) -> Packet:
         """Wait for the final response to a request and return it."""
         cseq = Packet(text.encode()).get("CSeq")
-        return self.wait_for_messages(
+        return self._wait_for_messages(
             lambda: [
                 packet
                 for packet in self.received_messages
@@ -347,7 +347,7 @@ class Party:
         """Wait until more than `after` requests with this method and containing `text` have been
         received, and return the latest.
         """
-        return self.wait_for_messages(
+        return self._wait_for_messages(
             lambda: self.received_requests(method, text)[after:], method, text
         )[-1]
 

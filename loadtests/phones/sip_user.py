@@ -25,13 +25,13 @@ from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registra
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
-NAT_KEEPALIVE_INTERVAL_S = 25.0
-CALLEE_HANGUP_RATIO = 0.25  # fraction of calls that the callee ends
-MAX_CALL_DURATION_S = 60.0
-SOCKET_LINGER_S = 40.0  # keep the socket open for late retransmissions
+_NAT_KEEPALIVE_INTERVAL_S = 25.0
+_CALLEE_HANGUP_RATIO = 0.25  # fraction of calls that the callee ends
+_MAX_CALL_DURATION_S = 60.0
+_SOCKET_LINGER_S = 40.0  # keep the socket open for late retransmissions
 REGISTER_EXPIRES_S = 600
-BYE_GLARE_STATUSES = (481, 487, 408)  # acceptable statuses when a request crosses the peer's BYE
-RUN_ID = f"{os.getpid():x}{time.time_ns() // 1_000_000 & 0xFFFFFF:x}"
+_BYE_GLARE_STATUSES = (481, 487, 408)  # acceptable statuses when a request crosses the peer's BYE
+_RUN_ID = f"{os.getpid():x}{time.time_ns() // 1_000_000 & 0xFFFFFF:x}"
 _unique_id_counter = itertools.count()
 
 
@@ -74,7 +74,7 @@ class Stopwatch:
             self.elapsed_ms = (time.perf_counter() - self.started_at) * 1_000
 
 
-class LocustCallee(Callee):
+class _LocustCallee(Callee):
     """A callee that rings, answers unless it is busy, and sometimes hangs up."""
 
     def __init__(self, phone_socket: SharedPhoneSocket, user: SipUser) -> None:
@@ -97,8 +97,8 @@ class LocustCallee(Callee):
         elif call.last_response.startswith("SIP/2.0 2"):
             talk_s = (
                 self.rng.uniform(0.5, 3)
-                if self.rng.random() < CALLEE_HANGUP_RATIO
-                else MAX_CALL_DURATION_S
+                if self.rng.random() < _CALLEE_HANGUP_RATIO
+                else _MAX_CALL_DURATION_S
             )
             if not await wait_for_event(call.ended_event, talk_s):
                 with self.user.time_and_report_to_locust("BYE", "call", self.counters):
@@ -120,7 +120,7 @@ class SipUser(User):
         super().__init__(environment)
         options = self.environment.parsed_options
         self.server = parse_server_address(self.host or SipUser.host)
-        prefix = getattr(options, "sip_user", "") or f"load-{RUN_ID}-"
+        prefix = getattr(options, "sip_user", "") or f"load-{_RUN_ID}-"
         self.username = f"{prefix}{next(_unique_id_counter)}"
         server_host = f"[{self.server[0]}]" if ":" in self.server[0] else self.server[0]
         self.domain = getattr(options, "sip_domain", "") or server_host
@@ -174,13 +174,13 @@ class SipUser(User):
         )
         assert phone_socket.transport is not None
         phone_socket.address = hostport(*phone_socket.transport.get_extra_info("sockname")[:2])
-        LocustCallee(phone_socket, self)
-        send_nat_keepalives(phone_socket)
+        _LocustCallee(phone_socket, self)
+        _send_nat_keepalives(phone_socket)
         return phone_socket
 
     def close_socket_later(self) -> None:
         """Close the socket after a delay, because the peer may still retransmit."""
-        phone_event_loop().call_later(SOCKET_LINGER_S, self.phone_socket.close)
+        phone_event_loop().call_later(_SOCKET_LINGER_S, self.phone_socket.close)
 
     async def change_port(self) -> None:
         """Move the phone to a new local port."""
@@ -233,7 +233,7 @@ class SipUser(User):
             self.domain,
         )
         phone_event_loop().call_later(
-            MAX_CALL_DURATION_S + TRANSACTION_TIMEOUT_S,
+            _MAX_CALL_DURATION_S + TRANSACTION_TIMEOUT_S,
             self.phone_socket.handlers_by_call_id.pop,
             call.call_id,
             None,
@@ -264,7 +264,7 @@ class SipUser(User):
         """
         with self.time_and_report_to_locust(method, name, call.counters):
             status = await call.send_request(
-                method, *(BYE_GLARE_STATUSES if method != "CANCEL" else (481,))
+                method, *(_BYE_GLARE_STATUSES if method != "CANCEL" else (481,))
             )
             if status != 200 and method != "CANCEL" and not call.remote_hang_up_event.is_set():
                 call.record_failure(f"{status}")
@@ -277,12 +277,12 @@ async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
     return event.is_set()
 
 
-def send_nat_keepalives(phone_socket: SharedPhoneSocket) -> None:
+def _send_nat_keepalives(phone_socket: SharedPhoneSocket) -> None:
     """Send NAT keepalives for as long as the socket is open."""
     if phone_socket.transport and not phone_socket.transport.is_closing():
         phone_socket.send("\r\n\r\n")
         phone_event_loop().call_later(
-            random.uniform(0.8, 1.0) * NAT_KEEPALIVE_INTERVAL_S, send_nat_keepalives, phone_socket
+            random.uniform(0.8, 1.0) * _NAT_KEEPALIVE_INTERVAL_S, _send_nat_keepalives, phone_socket
         )
 
 

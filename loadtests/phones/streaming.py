@@ -16,7 +16,7 @@ from loadtests.nodes.servers import DOMAIN, Server
 from loadtests.phones.wire import build_request
 
 PHONE_COUNT = 128
-IDLE_PHONE_COUNT = 1_000
+_IDLE_PHONE_COUNT = 1_000
 WAIT_TIMEOUT_S = 5.0
 END_OF_HEADERS = b"\r\n\r\n"
 _unique_id_counter = count()  # unique users, so that contacts from earlier runs do not interfere
@@ -101,7 +101,7 @@ def register_all_phones(phones: list[StreamPhone]) -> int:
     return len(phones)
 
 
-def call_in_pairs(phones: list[StreamPhone]) -> int:
+def _call_in_pairs(phones: list[StreamPhone]) -> int:
     """Make one complete call from each phone in the first half to one in the second."""
     half = len(phones) // 2
     pairs = list(zip(phones[:half], phones[half:], strict=True))
@@ -133,7 +133,7 @@ def call_in_pairs(phones: list[StreamPhone]) -> int:
     return half
 
 
-def reconnect_all_phones(phones: list[StreamPhone]) -> int:
+def _reconnect_all_phones(phones: list[StreamPhone]) -> int:
     """Close and reopen the connection of every phone."""
     for phone in phones:
         phone.sock.close()
@@ -151,18 +151,18 @@ def resume_tls_sessions(phones: list[StreamPhone]) -> int:
             phone.connect()
         assert isinstance(phone.sock, ssl.SSLSocket)
         phone.tls_session = phone.sock.session
-    return reconnect_all_phones(phones)
+    return _reconnect_all_phones(phones)
 
 
 BENCHMARK_OPERATION_BY_NAME = {
     "refresh": register_all_phones,
-    "call": call_in_pairs,
-    "connect": reconnect_all_phones,
+    "call": _call_in_pairs,
+    "connect": _reconnect_all_phones,
     "return": resume_tls_sessions,
 }
 
 
-def measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
+def _measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     """Measure the server's memory per idle TLS connection, in kB.
 
     The value is returned as `server_cpu_us`, so that it fits into the table of CPU costs.
@@ -173,14 +173,14 @@ def measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     pss_before = processes.pss_bytes(server.pid)
     rounds = []
     for _ in range(
-        IDLE_PHONE_COUNT
+        _IDLE_PHONE_COUNT
     ):  # one at a time, because a server closes a connection that stays silent
         rounds.append(StreamPhone(port, context))
         register_all_phones(rounds[-1:])
     pss_growth = processes.pss_bytes(server.pid) - pss_before
     for phone in (*stream_phones, *rounds):
         phone.sock.close()
-    return {"server_cpu_us": pss_growth / IDLE_PHONE_COUNT / 1_000, "per_second": 0.0}
+    return {"server_cpu_us": pss_growth / _IDLE_PHONE_COUNT / 1_000, "per_second": 0.0}
 
 
 def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str, Any]:
@@ -189,7 +189,7 @@ def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str,
     port = server.tcp_port + (transport == "tls")
     # not in a warm-up run, because the memory it frees would be reused
     if operation_name == "memory":
-        return measure_idle_tls_memory(server, port) if seconds >= 1 else {}
+        return _measure_idle_tls_memory(server, port) if seconds >= 1 else {}
     context = insecure_tls_context() if transport == "tls" else None
     phones = [StreamPhone(port, context) for _ in range(PHONE_COUNT)]
     register_all_phones(phones)

@@ -20,7 +20,7 @@ from loadtests.phones.load_generator import run_load_generator
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
 SOCKETS_PER_PHONE_ROLE = 8
-CALL_STATE_RETENTION_S = 2 * TRANSACTION_TIMEOUT_S
+_CALL_STATE_RETENTION_S = 2 * TRANSACTION_TIMEOUT_S
 
 
 @dataclass(frozen=True)
@@ -155,7 +155,7 @@ class BackgroundTraffic:
             self.calls_in_progress.discard(call)
             self.ended_call_ids.append(call.call_id)
             asyncio.get_running_loop().call_later(
-                CALL_STATE_RETENTION_S, self._drop_call_state, call
+                _CALL_STATE_RETENTION_S, self._drop_call_state, call
             )
 
     def _drop_call_state(self, call: OutgoingCall) -> None:

@@ -16,9 +16,8 @@ from loadtests.nodes.servers import DOMAIN
 
 T1, T2, TRANSACTION_TIMEOUT_S = 0.5, 4.0, 32.0
 RINGING_TIMEOUT_S = 180.0  # how long an INVITE may ring after a provisional response
-RECEIVE_BUFFER_BYTES = (
-    4 << 20
-)  # receive buffer; many phones share a socket and the machine may be busy
+# receive buffer; many phones share a socket and the machine may be busy
+RECEIVE_BUFFER_BYTES = 4 << 20
 SAMPLE_AUDIO_SDP = (
     "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     "m=audio 9 RTP/AVP 0\r\n"
@@ -54,7 +53,7 @@ class Packet:
 
     def tag(self, name: str) -> str:
         """Return the tag parameter of the header `name`, which is "from" or "to"."""
-        return header_parameter(self.get(name), "tag")
+        return _header_parameter(self.get(name), "tag")
 
     @property
     def uri(self) -> str:
@@ -64,7 +63,7 @@ class Packet:
     @property
     def branch(self) -> str:
         """The branch of the top Via."""
-        return header_parameter(self.get("via"), "branch")
+        return _header_parameter(self.get("via"), "branch")
 
     @property
     def contact_uri(self) -> str:
@@ -80,7 +79,7 @@ class Packet:
         ]
 
 
-def header_parameter(value: str, name: str) -> str:
+def _header_parameter(value: str, name: str) -> str:
     """Return a parameter of a header value, or "" if it is missing."""
     match = re.search(rf";{name}=([^;,>\s]+)", value)
     return match[1] if match else ""
@@ -393,7 +392,7 @@ class Dialog:
     @classmethod
     def for_callee(cls, invite: Packet, tag: str) -> Dialog:
         """Create the callee's dialog from the received INVITE (§12.1.1)."""
-        local_header, routes = f"{invite.get('to')};tag={tag}", format_route_headers(invite.route)
+        local_header, routes = f"{invite.get('to')};tag={tag}", _format_route_headers(invite.route)
         return cls(
             invite.get("call-id"), local_header, invite.get("from"), invite.contact_uri, routes
         )
@@ -403,7 +402,7 @@ class Dialog:
         self.target = answer.contact_uri or self.target
         if "tag=" not in self.to_header:
             self.to_header = answer.get("to")
-            self.route_headers = format_route_headers(answer.route[::-1])
+            self.route_headers = _format_route_headers(answer.route[::-1])
 
     def build_in_dialog_request(
         self,
@@ -422,6 +421,6 @@ class Dialog:
         )
 
 
-def format_route_headers(route: list[str]) -> str:
+def _format_route_headers(route: list[str]) -> str:
     """Format a route set as Route header lines."""
     return "".join(f"Route: {value}\r\n" for value in route)

@@ -47,7 +47,7 @@ from loadtests.phones.wire import Packet, SharedPhoneSocket
 from loadtests.reliability import failover
 from loadtests.results.command import build_option_parser, run_and_report
 
-CALL_SCENARIO_NAMES: Final = (
+_CALL_SCENARIO_NAMES: Final = (
     "caller",
     "callee",
     "reinvite",
@@ -57,11 +57,11 @@ CALL_SCENARIO_NAMES: Final = (
     "unheard",
 )
 REPLICATION_WAIT_S: Final = 0.5  # time for registrations to reach all nodes
-IP_ROUTING_TABLE_ID_BASE: Final = 100  # routing table base; node N uses this plus N
-SOCKET_COUNT: Final = 4
+_IP_ROUTING_TABLE_ID_BASE: Final = 100  # routing table base; node N uses this plus N
+_SOCKET_COUNT: Final = 4
 # freeze time of a slow node; below the failure detection timeout
-SLOW_NODE_FREEZE_DURATION_S: Final = 0.3
-SLOW_NODE_RUN_DURATION_S: Final = 0.2
+_SLOW_NODE_FREEZE_DURATION_S: Final = 0.3
+_SLOW_NODE_RUN_DURATION_S: Final = 0.2
 NODE_CONFIG_TEMPLATE = """
 [node]
 id = {id}
@@ -100,7 +100,7 @@ class AnycastNetwork(NamespaceNetwork):
         super()._create_namespaces()
         for node in self.nodes:
             self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/32", "dev", "lo")
-            table = str(IP_ROUTING_TABLE_ID_BASE + node)
+            table = str(_IP_ROUTING_TABLE_ID_BASE + node)
             self.run_ip_command(
                 PHONES_NAMESPACE,
                 "route",
@@ -180,9 +180,9 @@ async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
     async def freeze_and_thaw() -> None:
         while True:
             node.suspend_all_processes()
-            await asyncio.sleep(SLOW_NODE_FREEZE_DURATION_S)
+            await asyncio.sleep(_SLOW_NODE_FREEZE_DURATION_S)
             node.resume_all_processes()
-            await asyncio.sleep(SLOW_NODE_RUN_DURATION_S)
+            await asyncio.sleep(_SLOW_NODE_RUN_DURATION_S)
 
     task = asyncio.ensure_future(freeze_and_thaw())
     try:
@@ -192,7 +192,7 @@ async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
         node.resume_all_processes()
 
 
-class AnycastRun:
+class _AnycastRun:
     """One run of the anycast test, with its nodes, calls and results."""
 
     def __init__(self, nodes: list[AnycastNode], args: argparse.Namespace) -> None:
@@ -214,11 +214,11 @@ class AnycastRun:
         """
         sockets = [
             await PhoneSocketBehindRouter.open_via_router(self.router)
-            for _ in range(2 * SOCKET_COUNT)
+            for _ in range(2 * _SOCKET_COUNT)
         ]
         phones = [
             FailoverCallee(phone_socket, self.traffic_counters, self.rng, self.failover_events)
-            for phone_socket in sockets[:SOCKET_COUNT]
+            for phone_socket in sockets[:_SOCKET_COUNT]
         ]
         users = [
             Registrant(f"callee{i}", registrant.phone_socket, self.traffic_counters)
@@ -229,11 +229,11 @@ class AnycastRun:
         self.failover_events.node_about_to_fail.set()
         tasks = []
         for number in range(self.args.calls):
-            socket_index = number % SOCKET_COUNT
-            kind = CALL_SCENARIO_NAMES[number // SOCKET_COUNT % len(CALL_SCENARIO_NAMES)]
+            socket_index = number % _SOCKET_COUNT
+            kind = _CALL_SCENARIO_NAMES[number // _SOCKET_COUNT % len(_CALL_SCENARIO_NAMES)]
             self.calls.append(
                 FailoverCall(
-                    sockets[SOCKET_COUNT + socket_index],
+                    sockets[_SOCKET_COUNT + socket_index],
                     users[socket_index].user,
                     kind,
                     phones[socket_index],
@@ -276,13 +276,13 @@ class AnycastRun:
         """Return the CDRs of all nodes."""
         return [cdr for node in self.nodes for cdr in node.read_cdrs()]
 
-    def calls_with_cdr(self) -> set[str]:
+    def _calls_with_cdr(self) -> set[str]:
         """Return the Call-IDs that have a CDR."""
         return {cdr["call_id"] for cdr in self.read_cdrs()}
 
     def calls_with_wrong_cdrs(self) -> list[tuple[object, ...]]:
         """Return the calls that do not have exactly one CDR with the expected end reason."""
-        wait_until(lambda: len(self.calls_with_cdr()) == len(self.calls), 60.0, 0.25)
+        wait_until(lambda: len(self._calls_with_cdr()) == len(self.calls), 60.0, 0.25)
         time.sleep(1.0)  # give duplicates time to appear
         count = Counter(cdr["call_id"] for cdr in self.read_cdrs())
         outcomes = {cdr["call_id"]: (cdr["reason"], cdr["code"]) for cdr in self.read_cdrs()}
@@ -313,7 +313,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
             nodes.append(AnycastNode(network, directory / str(number), number, args.calls))
         try:
             start_all_nodes(nodes)
-            run = AnycastRun(list(nodes), args)
+            run = _AnycastRun(list(nodes), args)
             with network.in_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls_with_slow_node() if args.slow else run.run_calls())
             wrong_cdrs = run.calls_with_wrong_cdrs()

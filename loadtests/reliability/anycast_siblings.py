@@ -38,11 +38,12 @@ from loadtests.results.command import build_option_parser, run_and_report
 
 PASSWORD: Final = "correct-horse"
 DIALOG_CAPACITY: Final = 200  # dialog capacity
-POLICY_DELAY_S: Final = 0.5  # policy delay for requests with a Subject header
+_POLICY_DELAY_S: Final = 0.5  # policy delay for requests with a Subject header
 # half the time that a CANCEL waits to learn which node has its INVITE
-MIN_CANCEL_DELAY_S: Final = 0.15
-POLICY_DELAY_TRIGGER_HEADER: Final = "Subject: think about it\r\n"
-MAX_WAITS_FOR_RETRANSMISSIONS: Final = 5  # checks for retransmissions; a transaction lives for 32 s
+_MIN_CANCEL_DELAY_S: Final = 0.15
+_POLICY_DELAY_TRIGGER_HEADER: Final = "Subject: think about it\r\n"
+# checks for retransmissions; a transaction lives for 32 s
+_MAX_WAITS_FOR_RETRANSMISSIONS: Final = 5
 SETTINGS: Final = """
 [auth]
 enabled = true
@@ -62,9 +63,9 @@ async def on_request(request):
     if request.in_dialog:
         request.relay()
     elif request.message.named(b"Subject"):
-        await request.sleep({POLICY_DELAY_S})
+        await request.sleep({_POLICY_DELAY_S})
         while request.method == "INVITE" and not request.cancelled:
-            await request.sleep({POLICY_DELAY_S})
+            await request.sleep({_POLICY_DELAY_S})
         request.relay(request.lookup())
     elif await request.authorize():
         if request.method == "REGISTER":
@@ -196,7 +197,7 @@ class CallScenarioRunner:
         # expected CDR reason and code, by Call-ID
         self.expected_cdrs: dict[str, tuple[str, int]] = {}
 
-    def check_nonce_sharing(self) -> None:
+    def _check_nonce_sharing(self) -> None:
         """Check that a nonce is valid on every node, and each nonce count only once in total."""
         for phone in (self.caller_phone, self.callee_phone, self.second_callee_phone):
             authorization = phone.register_with_digest()
@@ -205,14 +206,14 @@ class CallScenarioRunner:
                 phone.send(phone.build_register(authorization))
                 challenge = phone.expect(401, "REGISTER")
                 assert "stale=true" in challenge.get("www-authenticate"), challenge.data
-        self.wait_for_bindings_replicated(self.callee_username, 2)
+        self._wait_for_bindings_replicated(self.callee_username, 2)
 
-    def wait_for_bindings_replicated(self, user: str, phones: int) -> None:
+    def _wait_for_bindings_replicated(self, user: str, phones: int) -> None:
         """Wait until every node has this many bindings for a user."""
         for node in self.nodes:
             assert wait_until(lambda node=node: count_bindings(node, user) == phones, 20.0), user
 
-    def call_and_receive_invites(
+    def _call_and_receive_invites(
         self, *phones: Phone, headers: str = ""
     ) -> tuple[str, list[Packet]]:
         """Call Bob and return Alice's INVITE as sent and as received by each phone."""
@@ -221,15 +222,15 @@ class CallScenarioRunner:
         self.expected_cdrs[Packet(text.encode()).get("call-id")] = ("Downstream BYE", 200)
         return text, packets
 
-    def expect_cancel(self, phone: Phone, invite: Packet) -> None:
+    def _expect_cancel(self, phone: Phone, invite: Packet) -> None:
         """Expect a CANCEL at a ringing phone and complete the INVITE with 487."""
         phone.respond(phone.expect(method="CANCEL"), 200, "OK")
         phone.respond(invite, 487, "Request Terminated")
         phone.expect(method="ACK")
 
-    def check_parallel_forking(self) -> None:
+    def _check_parallel_forking(self) -> None:
         """Fork to two phones, answer on one, and send re-INVITEs in both directions."""
-        text, (first_invite, second_invite) = self.call_and_receive_invites(
+        text, (first_invite, second_invite) = self._call_and_receive_invites(
             self.callee_phone, self.second_callee_phone
         )
         for phone, packet in (
@@ -241,15 +242,15 @@ class CallScenarioRunner:
         tag = self.second_callee_phone.address.replace(":", "-")
         self.second_callee_phone.respond(second_invite, 200, "OK", tag=tag, body=SAMPLE_AUDIO_SDP)
         answer = self.caller_phone.expect(200, "INVITE")
-        self.expect_cancel(self.callee_phone, first_invite)
+        self._expect_cancel(self.callee_phone, first_invite)
         dialog = Dialog.for_caller(text, answer)
         callee_dialog = Dialog.for_callee(second_invite, tag)
         self.caller_phone.send(
             dialog.build_in_dialog_request(self.caller_phone, "ACK", via=self.caller_phone.via())
         )
         self.second_callee_phone.expect(method="ACK")
-        self.send_reinvites(self.caller_phone, dialog, self.second_callee_phone)
-        self.send_reinvites(self.second_callee_phone, callee_dialog, self.caller_phone)
+        self._send_reinvites(self.caller_phone, dialog, self.second_callee_phone)
+        self._send_reinvites(self.second_callee_phone, callee_dialog, self.caller_phone)
         hang_up(
             self.caller_phone,
             self.caller_phone,
@@ -257,7 +258,7 @@ class CallScenarioRunner:
             (text, second_invite, answer),
         )
 
-    def send_reinvites(self, sender: Phone, dialog: Dialog, receiver: Phone) -> None:
+    def _send_reinvites(self, sender: Phone, dialog: Dialog, receiver: Phone) -> None:
         """Send three re-INVITEs: one accepted, one rejected and one cancelled."""
         for status, reason in ((200, "OK"), (488, "Not Acceptable Here"), (487, "Terminated")):
             dialog.cseq += 1
@@ -281,9 +282,9 @@ class CallScenarioRunner:
                 sender.ack_failure(text, response)
             receiver.expect(method="ACK")
 
-    def check_cancel(self) -> None:
+    def _check_cancel(self) -> None:
         """Cancel a call as soon as it rings."""
-        text, (packet, second_invite) = self.call_and_receive_invites(
+        text, (packet, second_invite) = self._call_and_receive_invites(
             self.callee_phone, self.second_callee_phone
         )
         self.expected_cdrs[packet.get("call-id")] = ("Cancelled", 487)
@@ -291,16 +292,16 @@ class CallScenarioRunner:
         self.caller_phone.expect(180, "INVITE")
         self.caller_phone.cancel(text)
         self.caller_phone.expect(200, "CANCEL")
-        self.expect_cancel(self.callee_phone, packet)
+        self._expect_cancel(self.callee_phone, packet)
         self.second_callee_phone.respond(second_invite, 180, "Ringing")  # too late
-        self.expect_cancel(self.second_callee_phone, second_invite)
+        self._expect_cancel(self.second_callee_phone, second_invite)
         self.caller_phone.ack_failure(
             text, self.caller_phone.expect(487, "INVITE", skip=(100, 180))
         )
 
-    def check_prack(self) -> None:
+    def _check_prack(self) -> None:
         """Make a call with a reliable provisional response and PRACK."""
-        text, (packet, other_packet) = self.call_and_receive_invites(
+        text, (packet, other_packet) = self._call_and_receive_invites(
             self.callee_phone, self.second_callee_phone, headers="Supported: 100rel\r\n"
         )
         self.second_callee_phone.respond(other_packet, 180, "Ringing")
@@ -322,7 +323,7 @@ class CallScenarioRunner:
         self.caller_phone.expect(200, "PRACK")
         self.callee_phone.respond(packet, 200, "OK")
         answer = self.caller_phone.expect(200, "INVITE")
-        self.expect_cancel(self.second_callee_phone, other_packet)
+        self._expect_cancel(self.second_callee_phone, other_packet)
         self.caller_phone.send(
             early_dialog.build_in_dialog_request(
                 self.caller_phone, "ACK", via=self.caller_phone.via()
@@ -332,13 +333,13 @@ class CallScenarioRunner:
         self.expected_cdrs[packet.get("call-id")] = ("Upstream BYE", 200)
         hang_up(self.callee_phone, self.caller_phone, self.callee_phone, (text, packet, answer))
 
-    def call_with_push(self) -> None:
+    def _call_with_push(self) -> None:
         """Call a suspended app, which gets a push notification and registers from a new port."""
         for app in (self.mobile_app_before_push, self.mobile_app_after_push):
             push_params = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
             app.contact = f"<sip:{app.user}@{app.address};{push_params}>;+sip.pnsreg"
         self.mobile_app_before_push.register_with_digest()
-        self.wait_for_bindings_replicated(self.mobile_app_before_push.user, 1)
+        self._wait_for_bindings_replicated(self.mobile_app_before_push.user, 1)
         self.mobile_app_before_push.sock.close()
         text = self.caller_phone.call(self.mobile_app_before_push.user)
         assert self.received_pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
@@ -352,13 +353,13 @@ class CallScenarioRunner:
             self.caller_phone, self.caller_phone, self.mobile_app_after_push, (text, packet, answer)
         )
 
-    def cancel_while_policy_runs(self) -> None:
+    def _cancel_while_policy_runs(self) -> None:
         """Cancel a call while the routing policy is still running for its INVITE. The CANCEL goes
         to other nodes than the INVITE did.
         """
         alice, text = (
             self.caller_phone,
-            self.caller_phone.build_invite(self.callee_username, POLICY_DELAY_TRIGGER_HEADER),
+            self.caller_phone.build_invite(self.callee_username, _POLICY_DELAY_TRIGGER_HEADER),
         )
         call = Packet(text.encode()).get("call-id")
         alice.send(text)
@@ -368,10 +369,10 @@ class CallScenarioRunner:
         )
         alice.cancel(text)
         if packet := self.callee_phone.receive_matching(
-            lambda message: message.get("call-id") == call, MIN_CANCEL_DELAY_S
+            lambda message: message.get("call-id") == call, _MIN_CANCEL_DELAY_S
         ):
             assert packet.method == "CANCEL", packet.data
-            assert time.monotonic() - started_at >= MIN_CANCEL_DELAY_S, "the CANCEL came too early"
+            assert time.monotonic() - started_at >= _MIN_CANCEL_DELAY_S, "the CANCEL came too early"
         self.callee_phone.cancelled_call_id = self.second_callee_phone.cancelled_call_id = call
 
         def is_final(message: Packet) -> bool:
@@ -386,10 +387,10 @@ class CallScenarioRunner:
         alice.ack_failure(text, alice.expect(487, "INVITE"))
         alice.cancelled_invite = text
 
-    def retransmit_to_other_node(self) -> None:
+    def _retransmit_to_other_node(self) -> None:
         """Send the same MESSAGE to two nodes before either has responded."""
         text = self.caller_phone.build_request(
-            "MESSAGE", f"sip:{self.callee_username}@{DOMAIN}", headers=POLICY_DELAY_TRIGGER_HEADER
+            "MESSAGE", f"sip:{self.callee_username}@{DOMAIN}", headers=_POLICY_DELAY_TRIGGER_HEADER
         )
         self.caller_phone.send(text)
         last_node = self.caller_phone.anycast_router.last_picked_node
@@ -406,13 +407,13 @@ class CallScenarioRunner:
         """Run all scenarios and return the first failure, or "" if there is none."""
         steps: list[Callable[[], None]] = [
             *(
-                self.check_nonce_sharing,
-                self.check_parallel_forking,
-                self.check_cancel,
-                self.check_prack,
-                self.call_with_push,
+                self._check_nonce_sharing,
+                self._check_parallel_forking,
+                self._check_cancel,
+                self._check_prack,
+                self._call_with_push,
             ),
-            *(self.cancel_while_policy_runs, self.retransmit_to_other_node),
+            *(self._cancel_while_policy_runs, self._retransmit_to_other_node),
         ]
         for step in steps:
             try:
@@ -443,7 +444,7 @@ def find_late_retransmissions(rounds: list[CallScenarioRunner]) -> list[str]:
         for scenario_round in rounds
         for anycast_phone in scenario_round.phones
     }
-    for _ in range(MAX_WAITS_FOR_RETRANSMISSIONS):
+    for _ in range(_MAX_WAITS_FOR_RETRANSMISSIONS):
         for phone in phones.values():
             phone.discard_received()
         readable, _, _ = select.select(list(phones), [], [], 1.1 * T2)
@@ -485,10 +486,10 @@ class AnycastServers:
         self.settings_toml = SETTINGS.format(push=service.url, engines=json.dumps(relays))
         self.policy_source = POLICY.replace("MEDIA", "request.anchor_media()" if relays else "pass")
         self.nodes = [
-            self.create_node(directory / str(number), number) for number in anycast_network.nodes
+            self._create_node(directory / str(number), number) for number in anycast_network.nodes
         ]
 
-    def create_node(self, directory: Path, node_number: int) -> anycast.AnycastNode:
+    def _create_node(self, directory: Path, node_number: int) -> anycast.AnycastNode:
         """Create a node with its own empty database."""
         directory.mkdir()
         node = anycast.AnycastNode(self.anycast_network, directory, node_number, DIALOG_CAPACITY)

@@ -39,7 +39,7 @@ REPLICATION_WAIT_S: Final = 0.3  # long enough to replicate, too short for a ret
 BLF_CONVERGENCE_TIMEOUT_S: Final = 40.0  # phones retransmit for up to 32 s
 
 
-class BlfStaleTimeTracker(blf.BlfTracker):
+class _BlfStaleTimeTracker(blf.BlfTracker):
     """Measures how long BLF state stays stale, even across several changes of a phone's state.
 
     If the state changes again while it is stale, the earlier start time is kept.
@@ -61,11 +61,11 @@ class BlfStaleTimeTracker(blf.BlfTracker):
         )
 
 
-class BlfFaultRun(blf.BlfRun):
+class _BlfFaultRun(blf.BlfRun):
     """A run in which phones call each other while their server's processes are killed."""
 
     ringing_duration_s, call_duration_s = 1.5, 2.5
-    blf_tracker_class = BlfStaleTimeTracker
+    blf_tracker_class = _BlfStaleTimeTracker
 
     def __init__(
         self,
@@ -148,7 +148,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
                         f"node {node.node_number} is not synced:\n{node.log[-4000:]}"
                     )
             with network.in_namespace(PHONES_NAMESPACE):
-                run = BlfFaultRun(network, nodes, args)
+                run = _BlfFaultRun(network, nodes, args)
                 asyncio.run(run.run_phases())
             internal_errors = sum(node.log.count("internal error") for node in nodes)
     non_idle_count = sum(

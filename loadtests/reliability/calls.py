@@ -67,11 +67,11 @@ options_ping_interval = 10
 delete_delay = 2
 cdr_file = "cdr.jsonl"
 """
-NO_ACK_TIMEOUT_S = 3.0
+_NO_ACK_TIMEOUT_S = 3.0
 
 
 @dataclass(frozen=True)
-class ExpectedCallEnding:
+class _ExpectedCallEnding:
     """The expected final status and CDR of one kind of call, and its weight in the mix."""
 
     final_status: int
@@ -80,19 +80,19 @@ class ExpectedCallEnding:
     relative_frequency: int
 
 
-ENDING_BY_CALL_KIND = {
-    "caller": ExpectedCallEnding(200, "Downstream BYE", 200, 8),
-    "callee": ExpectedCallEnding(200, "Upstream BYE", 200, 8),
-    "forever": ExpectedCallEnding(200, "Lifetime Timeout", 200, 2),
-    "crash": ExpectedCallEnding(200, "Ping Timeout", 200, 1),
-    "noack": ExpectedCallEnding(200, "Upstream BYE", 200, 1),
-    "busy": ExpectedCallEnding(486, "Failed", 486, 1),
-    "decline": ExpectedCallEnding(603, "Failed", 603, 1),
-    "gone": ExpectedCallEnding(480, "Failed", 480, 1),
-    "cancel": ExpectedCallEnding(487, "Cancelled", 487, 1),
-    "silent": ExpectedCallEnding(408, "Failed", 408, 1),
+_ENDING_BY_CALL_KIND = {
+    "caller": _ExpectedCallEnding(200, "Downstream BYE", 200, 8),
+    "callee": _ExpectedCallEnding(200, "Upstream BYE", 200, 8),
+    "forever": _ExpectedCallEnding(200, "Lifetime Timeout", 200, 2),
+    "crash": _ExpectedCallEnding(200, "Ping Timeout", 200, 1),
+    "noack": _ExpectedCallEnding(200, "Upstream BYE", 200, 1),
+    "busy": _ExpectedCallEnding(486, "Failed", 486, 1),
+    "decline": _ExpectedCallEnding(603, "Failed", 603, 1),
+    "gone": _ExpectedCallEnding(480, "Failed", 480, 1),
+    "cancel": _ExpectedCallEnding(487, "Cancelled", 487, 1),
+    "silent": _ExpectedCallEnding(408, "Failed", 408, 1),
 }
-FAILURE_STATUS_BY_CALL_KIND = {
+_FAILURE_STATUS_BY_CALL_KIND = {
     "busy": "486 Busy Here",
     "decline": "603 Decline",
     "gone": "480 Gone",
@@ -132,13 +132,13 @@ class ScriptedCallee(Callee):
             call.last_response = build_response(
                 self.phone_socket, call.invite, "200 OK", call.id, SAMPLE_AUDIO_SDP
             )
-            for _ in range(int(NO_ACK_TIMEOUT_S / T1)):
+            for _ in range(int(_NO_ACK_TIMEOUT_S / T1)):
                 self.phone_socket.send(call.last_response)
                 await asyncio.sleep(T1)
             await self.hang_up(call)
             return
         await self.send_final_response(
-            call, FAILURE_STATUS_BY_CALL_KIND.get(call.scenario_name, "200 OK")
+            call, _FAILURE_STATUS_BY_CALL_KIND.get(call.scenario_name, "200 OK")
         )
         if call.scenario_name == "callee":
             await self.hang_up_event.wait()
@@ -150,7 +150,7 @@ class ScriptedOutgoingCall(OutgoingCall):
     """An outgoing call whose scenario name (`scenario_name`) selects how it ends."""
 
     expected_status_by_call_kind: ClassVar = {
-        scenario_name: ending.final_status for scenario_name, ending in ENDING_BY_CALL_KIND.items()
+        scenario_name: ending.final_status for scenario_name, ending in _ENDING_BY_CALL_KIND.items()
     }
 
     def __init__(
@@ -184,7 +184,7 @@ class ScriptedOutgoingCall(OutgoingCall):
         await asyncio.sleep(self.rng.uniform(0.0, self.max_hang_up_delay_s))
 
 
-class CallTerminationLoadTest:
+class _CallTerminationLoadTest:
     """One run of the test that ends calls in every possible way, with its calls and results."""
 
     def __init__(self, sipherd_process: Sipherd, args: argparse.Namespace) -> None:
@@ -215,8 +215,8 @@ class CallTerminationLoadTest:
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         kinds = self.args.endings.split(",")
-        weights = [ENDING_BY_CALL_KIND[kind].relative_frequency for kind in kinds]
-        killer = asyncio.ensure_future(self.kill_workers_in_turn())
+        weights = [_ENDING_BY_CALL_KIND[kind].relative_frequency for kind in kinds]
+        killer = asyncio.ensure_future(self._kill_workers_in_turn())
         tasks = []
         for number in range(self.args.calls):
             kind = self.rng.choices(kinds, weights)[0]
@@ -228,7 +228,7 @@ class CallTerminationLoadTest:
             tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(1 / self.args.rate)
         await asyncio.sleep(1.5)
-        await asyncio.to_thread(self.record_peak_dialog_counts)
+        await asyncio.to_thread(self._record_peak_dialog_counts)
         release.set()
         callee_tasks = {task for callee in callees for task in callee.tasks}
         await asyncio.wait([*tasks, *callee_tasks], timeout=self.args.lifetime + 120)
@@ -239,7 +239,7 @@ class CallTerminationLoadTest:
         for phone_socket in sockets + [callee.phone_socket for callee in callees]:
             phone_socket.close()
 
-    def record_peak_dialog_counts(self) -> None:
+    def _record_peak_dialog_counts(self) -> None:
         """Record the dialog and profile counts while all calls are up."""
         self.peak_dialog_counts = {
             "dialogs": self.sipherd_process.statistics(
@@ -250,7 +250,7 @@ class CallTerminationLoadTest:
             ],
         }
 
-    async def kill_workers_in_turn(self) -> None:
+    async def _kill_workers_in_turn(self) -> None:
         """Kill workers one at a time, each only after the previous one has been replaced."""
         while self.killed_worker_count < self.args.kills:
             await asyncio.sleep(self.rng.uniform(0.02, 2 * self.args.pause))
@@ -266,8 +266,8 @@ def read_cdrs(directory: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-def audit_dialogs_and_cdrs(
-    run: CallTerminationLoadTest, directory: Path, timeout_s: float = 60.0
+def _audit_dialogs_and_cdrs(
+    run: _CallTerminationLoadTest, directory: Path, timeout_s: float = 60.0
 ) -> dict[str, Any]:
     """After the test, report the dialogs and call counts left on the server, and the calls that do
     not have exactly one correct CDR.
@@ -282,7 +282,7 @@ def audit_dialogs_and_cdrs(
     reasons = {cdr["call_id"]: (cdr["reason"], cdr["code"]) for cdr in cdrs}
     wrong_cdrs = []
     for call in run.calls:
-        ending = ENDING_BY_CALL_KIND[call.scenario_name]
+        ending = _ENDING_BY_CALL_KIND[call.scenario_name]
         actual = reasons.get(call.call_id)
         if by_call[call.call_id] != 1 or actual != (ending.cdr_reason, ending.cdr_code):
             wrong_cdrs.append((call.call_id, by_call[call.call_id], actual))
@@ -311,9 +311,9 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
             rtpengine = stack.enter_context(Rtpengine(directory))
             settings += f'[media]\nrtpengine = ["{rtpengine.address}"]\n'
         server = stack.enter_context(Sipherd(directory, settings=settings))
-        run = CallTerminationLoadTest(server, args)
+        run = _CallTerminationLoadTest(server, args)
         asyncio.run(run.run_calls())
-        audit = audit_dialogs_and_cdrs(run, directory)
+        audit = _audit_dialogs_and_cdrs(run, directory)
         if args.media:
             streams = rtpengine.active_call_ids()
         statistics = server.statistics("dialog:", "sipherd:dialog_byes", "sipherd:dialog_pings")
@@ -360,7 +360,7 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
     )
     parser.add_argument("--media", action="store_true", help="relay the media through rtpengine")
     parser.add_argument(
-        "--endings", default=",".join(ENDING_BY_CALL_KIND), help="the kinds of call to make"
+        "--endings", default=",".join(_ENDING_BY_CALL_KIND), help="the kinds of call to make"
     )
     args = parser.parse_args(argv)
     if (

@@ -57,20 +57,20 @@ key = "server.key"
 trusted = ["127.0.0.0/8"]
 """
 WAIT_TIMEOUT_S = 120.0
-CONCURRENT_HANDSHAKES = 60  # concurrent handshakes, except in the storm
-RELOADS_PER_CERTIFICATE_RENEWAL = 100  # reloads between certificate renewals
-MAX_MEMORY_GROWTH_FACTOR = 1.1
-P99_LATENCY_TOLERANCE_S = 0.005  # allowance for other load on the machine at the 99th percentile
+_CONCURRENT_HANDSHAKES = 60  # concurrent handshakes, except in the storm
+_RELOADS_PER_CERTIFICATE_RENEWAL = 100  # reloads between certificate renewals
+_MAX_MEMORY_GROWTH_FACTOR = 1.1
+_P99_LATENCY_TOLERANCE_S = 0.005  # allowance for other load on the machine at the 99th percentile
 # processes for the storm's phones; one cannot open enough connections
-CONNECTION_STORM_PROCESS_COUNT = 2
+_CONNECTION_STORM_PROCESS_COUNT = 2
 # concurrent handshakes per process; real phones each have their own CPU
-CONCURRENT_HANDSHAKES_PER_PROCESS = 100
-UNRESPONSIVE_TRUNK_COUNT = 25
-LATENCY_SAMPLE_COUNT = 3_000  # each has one REGISTER over TLS and one over UDP
-_connection_storm_phones: list[TlsPhone] = []  # this process's phones, connected until it exits
+_CONCURRENT_HANDSHAKES_PER_PROCESS = 100
+_UNRESPONSIVE_TRUNK_COUNT = 25
+_LATENCY_SAMPLE_COUNT = 3_000  # each has one REGISTER over TLS and one over UDP
+_connection_storm_phones: list[_TlsPhone] = []  # this process's phones, connected until it exits
 
 
-class TlsPhone:
+class _TlsPhone:
     """A phone with one TLS connection that can tell when the connection has closed."""
 
     def __init__(self, phone_index: int, port: int) -> None:
@@ -129,11 +129,11 @@ class TlsPhone:
             self.writer.transport.abort()
 
 
-async def connect_and_register(phones: list[TlsPhone]) -> None:
+async def _connect_and_register(phones: list[_TlsPhone]) -> None:
     """Connect and register all phones, with limited concurrency."""
-    context, semaphore = insecure_tls_context(), asyncio.Semaphore(CONCURRENT_HANDSHAKES)
+    context, semaphore = insecure_tls_context(), asyncio.Semaphore(_CONCURRENT_HANDSHAKES)
 
-    async def connect_one(phone: TlsPhone) -> None:
+    async def connect_one(phone: _TlsPhone) -> None:
         async with semaphore:
             await phone.connect(context)
             await phone.register()
@@ -141,12 +141,12 @@ async def connect_and_register(phones: list[TlsPhone]) -> None:
     await asyncio.gather(*map(connect_one, phones))
 
 
-def stream_process_memory_bytes(server: Sipherd) -> int:
+def _stream_process_memory_bytes(server: Sipherd) -> int:
     """Return the memory (PSS) of the streams processes in bytes."""
     return sum(map(processes.pss_bytes, processes.child_pids_by_role(server.pid)["streams"]))
 
 
-async def wait_for_count(server: Sipherd, read_count: Callable[[], int], min_count: int) -> None:
+async def _wait_for_count(server: Sipherd, read_count: Callable[[], int], min_count: int) -> None:
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while (count := read_count()) < min_count:
         if time.monotonic() > deadline:
@@ -154,12 +154,12 @@ async def wait_for_count(server: Sipherd, read_count: Callable[[], int], min_cou
         await asyncio.sleep(0.02)
 
 
-async def run_reload_test(
+async def _run_reload_test(
     server: Sipherd, port: int, args: argparse.Namespace
 ) -> LoadTestJsonReport:
-    phones = [TlsPhone(number, port) for number in range(args.phones)]
-    await connect_and_register(phones)
-    idle_memory = stream_process_memory_bytes(server)
+    phones = [_TlsPhone(number, port) for number in range(args.phones)]
+    await _connect_and_register(phones)
+    idle_memory = _stream_process_memory_bytes(server)
 
     def read_counter(name: str) -> int:  # uses counters, because the log is rate-limited
         return server.statistics(name)[f"sipherd:{name}"]
@@ -170,17 +170,17 @@ async def run_reload_test(
     number = 0
     while number < args.times and time.monotonic() - started_at < 60 * args.minutes:
         number += 1
-        if number % RELOADS_PER_CERTIFICATE_RENEWAL == 0:
+        if number % _RELOADS_PER_CERTIFICATE_RENEWAL == 0:
             generate_certificate(server.directory)
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
-        await wait_for_count(server, partial(read_counter, "reloads"), number)
+        await _wait_for_count(server, partial(read_counter, "reloads"), number)
         # measure after the first reload, whose memory is never freed
-        memory_before = memory_before or stream_process_memory_bytes(server)
+        memory_before = memory_before or _stream_process_memory_bytes(server)
     elapsed_s = time.monotonic() - started_at
     cpu_s = processes.tree_cpu_seconds(server.pid) - cpu_before
-    memory_after = stream_process_memory_bytes(server)
+    memory_after = _stream_process_memory_bytes(server)
     server.process.send_signal(signal.SIGUSR2)  # type: ignore[union-attr]
-    await wait_for_count(server, partial(read_counter, "upgrades"), 1)
+    await _wait_for_count(server, partial(read_counter, "upgrades"), 1)
     await asyncio.sleep(1)
     closed_count = sum(not phone.is_connected for phone in phones)
     response_times = await asyncio.gather(
@@ -195,11 +195,11 @@ async def run_reload_test(
         "answered_after_upgrade": len(response_times),
         "bytes_per_phone": idle_memory // args.phones,
         "memory_grew": round(memory_after / max(memory_before, 1), 3),
-        "ok": closed_count == 0 and memory_after <= memory_before * MAX_MEMORY_GROWTH_FACTOR,
+        "ok": closed_count == 0 and memory_after <= memory_before * _MAX_MEMORY_GROWTH_FACTOR,
     }
 
 
-def run_connection_storm_phones(port: int, first_phone_number: int, count: int) -> int:
+def _run_connection_storm_phones(port: int, first_phone_number: int, count: int) -> int:
     """Connect and register a share of the connection storm's TLS phones in this process; return the
     number of connection resets.
     """
@@ -207,7 +207,7 @@ def run_connection_storm_phones(port: int, first_phone_number: int, count: int) 
 
     async def connect_one() -> None:
         context = insecure_tls_context()
-        semaphore = asyncio.Semaphore(CONCURRENT_HANDSHAKES_PER_PROCESS)
+        semaphore = asyncio.Semaphore(_CONCURRENT_HANDSHAKES_PER_PROCESS)
         await asyncio.gather(
             *(
                 phone.register_with_retries(context, next(retry_delays), semaphore)
@@ -216,23 +216,23 @@ def run_connection_storm_phones(port: int, first_phone_number: int, count: int) 
         )
 
     _connection_storm_phones.extend(
-        TlsPhone(first_phone_number + number, port) for number in range(count)
+        _TlsPhone(first_phone_number + number, port) for number in range(count)
     )
     asyncio.run(connect_one())
     return sum(phone.connection_reset_count for phone in _connection_storm_phones)
 
 
-async def run_connection_storm_test(
+async def _run_connection_storm_test(
     server: Sipherd, port: int, args: argparse.Namespace
 ) -> LoadTestJsonReport:
-    probe_phones = [TlsPhone(args.phones + number, port) for number in range(500)]
+    probe_phones = [_TlsPhone(args.phones + number, port) for number in range(500)]
     started_at = time.monotonic()
-    await connect_and_register(probe_phones)
+    await _connect_and_register(probe_phones)
     rate = len(probe_phones) / (time.monotonic() - started_at)
-    phones_per_process = args.phones // CONNECTION_STORM_PROCESS_COUNT
+    phones_per_process = args.phones // _CONNECTION_STORM_PROCESS_COUNT
     loop = asyncio.get_running_loop()
     with ProcessPoolExecutor(
-        CONNECTION_STORM_PROCESS_COUNT, multiprocessing.get_context("spawn")
+        _CONNECTION_STORM_PROCESS_COUNT, multiprocessing.get_context("spawn")
     ) as pool:
         started_at = time.monotonic()
         resets = sum(
@@ -240,18 +240,18 @@ async def run_connection_storm_test(
                 *(
                     loop.run_in_executor(
                         pool,
-                        run_connection_storm_phones,
+                        _run_connection_storm_phones,
                         port,
                         phones_per_process * number,
                         phones_per_process,
                     )
-                    for number in range(CONNECTION_STORM_PROCESS_COUNT)
+                    for number in range(_CONNECTION_STORM_PROCESS_COUNT)
                 )
             )
         )
         elapsed_s = time.monotonic() - started_at
     return {
-        "phones": phones_per_process * CONNECTION_STORM_PROCESS_COUNT,
+        "phones": phones_per_process * _CONNECTION_STORM_PROCESS_COUNT,
         "seconds": round(elapsed_s, 1),
         "handshakes_per_second_before": round(rate),
         "resets": resets,
@@ -259,13 +259,13 @@ async def run_connection_storm_test(
     }
 
 
-async def run_slow_client_test(
+async def _run_slow_client_test(
     server: Sipherd, port: int, args: argparse.Namespace
 ) -> LoadTestJsonReport:
-    phones = [TlsPhone(args.phones + number, port) for number in range(200)]
-    await connect_and_register(phones)
+    phones = [_TlsPhone(args.phones + number, port) for number in range(200)]
+    await _connect_and_register(phones)
     quiet_latencies = sorted([await phone.register() for phone in phones])
-    tls_phones = [TlsPhone(number, port) for number in range(args.phones)]
+    tls_phones = [_TlsPhone(number, port) for number in range(args.phones)]
     partial_client_hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
     for number, tls_phone in enumerate(tls_phones):
         await tls_phone.connect(None)
@@ -273,7 +273,7 @@ async def run_slow_client_test(
         tls_phone.writer.write(partial_client_hello if number % 2 else partial_client_hello[:1])
     started_at = time.monotonic()
     busy_latencies = sorted([await phone.register() for phone in phones for _ in range(5)])
-    newcomer = TlsPhone(2 * args.phones, port)
+    newcomer = _TlsPhone(2 * args.phones, port)
     await newcomer.register_with_retries(insecure_tls_context(), 0.5)
     return {
         "strangers": args.phones,
@@ -286,15 +286,15 @@ async def run_slow_client_test(
     }
 
 
-async def run_unresponsive_trunk_test(
+async def _run_unresponsive_trunk_test(
     server: Sipherd, port: int, _args: argparse.Namespace
 ) -> LoadTestJsonReport:
-    phones = [TlsPhone(number, port) for number in range(CONCURRENT_HANDSHAKES)]
-    await connect_and_register(phones)
-    baseline = await measure_register_latency(server, phones)
+    phones = [_TlsPhone(number, port) for number in range(_CONCURRENT_HANDSHAKES)]
+    await _connect_and_register(phones)
+    baseline = await _measure_register_latency(server, phones)
     with contextlib.ExitStack() as stack:
         trunks = [
-            stack.enter_context(blackhole_listener()) for _ in range(UNRESPONSIVE_TRUNK_COUNT)
+            stack.enter_context(blackhole_listener()) for _ in range(_UNRESPONSIVE_TRUNK_COUNT)
         ]
         members = "".join(
             f't{port} = {{ uri = "sip:127.0.0.1:{port};transport=tcp" }}\n' for port in trunks
@@ -304,17 +304,17 @@ async def run_unresponsive_trunk_test(
             f"[gateways.silent.members]\n{members}"
         )
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
-        await wait_for_count(
-            server, lambda: server.log.count("gateway is down"), UNRESPONSIVE_TRUNK_COUNT
+        await _wait_for_count(
+            server, lambda: server.log.count("gateway is down"), _UNRESPONSIVE_TRUNK_COUNT
         )
-        loaded = await measure_register_latency(server, phones)
+        loaded = await _measure_register_latency(server, phones)
     is_fast = all(
-        loaded_s < 2 * baseline_s + P99_LATENCY_TOLERANCE_S
+        loaded_s < 2 * baseline_s + _P99_LATENCY_TOLERANCE_S
         for baseline_s, loaded_s in zip(baseline, loaded, strict=True)
     )
     keys = ("tls_median_ms", "tls_p99_ms", "udp_median_ms", "udp_p99_ms")
     return {
-        "trunks": UNRESPONSIVE_TRUNK_COUNT,
+        "trunks": _UNRESPONSIVE_TRUNK_COUNT,
         "before": {word: round(1_000 * item, 2) for word, item in zip(keys, baseline, strict=True)},
         "meanwhile": {
             word: round(1_000 * item, 2) for word, item in zip(keys, loaded, strict=True)
@@ -336,8 +336,8 @@ def blackhole_listener() -> Iterator[int]:
         yield port
 
 
-async def measure_register_latency(
-    server: Sipherd, phones: list[TlsPhone]
+async def _measure_register_latency(
+    server: Sipherd, phones: list[_TlsPhone]
 ) -> tuple[float, float, float, float]:
     """Return the median and 99th percentile of the REGISTER latency over TLS and over UDP."""
     latencies: list[list[float]] = [[], []]
@@ -345,7 +345,7 @@ async def measure_register_latency(
         sock.connect((server.host, server.port))
         sock.setblocking(False)
         loop, local_port = asyncio.get_running_loop(), sock.getsockname()[1]
-        for number in range(LATENCY_SAMPLE_COUNT):
+        for number in range(_LATENCY_SAMPLE_COUNT):
             latencies[0].append(await phones[number % len(phones)].register())
             started_at = time.perf_counter()
             sock.send(build_register("by-udp", local_port, cseq=number + 1))
@@ -354,20 +354,20 @@ async def measure_register_latency(
             latencies[1].append(time.perf_counter() - started_at)
             await asyncio.sleep(0.001)
     tls, udp = map(sorted, latencies)
-    p99_index = LATENCY_SAMPLE_COUNT * 99 // 100
+    p99_index = _LATENCY_SAMPLE_COUNT * 99 // 100
     return (
-        tls[LATENCY_SAMPLE_COUNT // 2],
+        tls[_LATENCY_SAMPLE_COUNT // 2],
         tls[p99_index],
-        udp[LATENCY_SAMPLE_COUNT // 2],
+        udp[_LATENCY_SAMPLE_COUNT // 2],
         udp[p99_index],
     )
 
 
-TEST_BY_NAME = {
-    "reloads": run_reload_test,
-    "storm": run_connection_storm_test,
-    "slow": run_slow_client_test,
-    "silent": run_unresponsive_trunk_test,
+_TEST_BY_NAME = {
+    "reloads": _run_reload_test,
+    "storm": _run_connection_storm_test,
+    "slow": _run_slow_client_test,
+    "silent": _run_unresponsive_trunk_test,
 }
 
 
@@ -392,7 +392,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     )
     server.start()
     try:
-        report = asyncio.run(TEST_BY_NAME[args.run](server, port, args))
+        report = asyncio.run(_TEST_BY_NAME[args.run](server, port, args))
     finally:
         server.kill_all_processes()
     return report, report.pop("ok")
@@ -405,5 +405,5 @@ if __name__ == "__main__":
         times=(1_000, "reloads"),
         minutes=(30.0, "stop reloading after this many minutes"),
     )
-    parser.add_argument("run", choices=TEST_BY_NAME)
+    parser.add_argument("run", choices=_TEST_BY_NAME)
     sys.exit(run_and_report(run, parser.parse_args()))

@@ -26,13 +26,13 @@ from loadtests.phones.wire import build_register
 from loadtests.results.command import build_option_parser
 from workers.storage.setup import create_tables
 
-STORAGE_MODE_TOML = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
+_STORAGE_MODE_TOML = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
 USER_COUNT = 60
-ConfirmedCseqByUser = dict[str, int]  # user -> highest CSeq that got a 200
+_ConfirmedCseqByUser = dict[str, int]  # user -> highest CSeq that got a 200
 
 
-def receive_and_record_confirmed_cseq(
-    phone: Phone, confirmed_cseqs: ConfirmedCseqByUser, timeout_s: float = WAIT_TIMEOUT_S
+def _receive_and_record_confirmed_cseq(
+    phone: Phone, confirmed_cseqs: _ConfirmedCseqByUser, timeout_s: float = WAIT_TIMEOUT_S
 ) -> bool:
     """Receive the next response and, if it is a 200, record its user and CSeq in `confirmed_cseqs`.
     Return False on timeout.
@@ -45,13 +45,13 @@ def receive_and_record_confirmed_cseq(
     return response is not None
 
 
-def kill_during_register_burst(
+def _kill_during_register_burst(
     round_number: int,
     rng: random.Random,
     server: MariaDb,
     node: StorageNode,
     phone: Phone,
-    confirmed_cseqs: ConfirmedCseqByUser,
+    confirmed_cseqs: _ConfirmedCseqByUser,
 ) -> str:
     """Kill MariaDB, sipherd or both during a burst of REGISTERs, and return which."""
     victim = rng.choice(["MariaDB", "sipherd", "both"])
@@ -63,13 +63,13 @@ def kill_during_register_burst(
     for user in users:
         phone.send(build_register(user, phone.port, cseq=2 * round_number + 2))
     for _ in range(rng.randrange(1, USER_COUNT - 10)):  # kill in the middle of the burst
-        assert receive_and_record_confirmed_cseq(phone, confirmed_cseqs)
+        assert _receive_and_record_confirmed_cseq(phone, confirmed_cseqs)
     time.sleep(rng.random() * 0.002)
     if victim != "sipherd":
         server.signal(signal.SIGKILL)
     if victim != "MariaDB":
         node.kill()
-    while receive_and_record_confirmed_cseq(phone, confirmed_cseqs, 0.3):
+    while _receive_and_record_confirmed_cseq(phone, confirmed_cseqs, 0.3):
         pass
     if victim != "sipherd":
         server.start()
@@ -84,19 +84,19 @@ def main() -> int:
     directory = Path(tempfile.mkdtemp(prefix="sipherd-durability-"))
     server = MariaDb(directory)
     server.idle_timeout_s = arguments.idle
-    confirmed_cseqs: ConfirmedCseqByUser = {}
+    confirmed_cseqs: _ConfirmedCseqByUser = {}
     node = None
     try:
         server.start()
         url = server.url("durability")
         create_tables(url)
-        node = StorageNode(directory, f'urls = ["{url}"]\n{STORAGE_MODE_TOML}')
+        node = StorageNode(directory, f'urls = ["{url}"]\n{_STORAGE_MODE_TOML}')
         node.config_path.write_text(node.config_path.read_text().replace("= 2000", "= 20000"))
         node.start()
         destination = ("127.0.0.1", node.port)
         phone = Phone("durable", destination)
         for index in range(arguments.deaths):
-            victim = kill_during_register_burst(index, rng, server, node, phone, confirmed_cseqs)
+            victim = _kill_during_register_burst(index, rng, server, node, phone, confirmed_cseqs)
             output = server.execute_sql("SELECT username, cseq FROM location", "durability").split()
             stored_cseqs = dict(zip(output[::2], map(int, output[1::2]), strict=True))
             missing = [

@@ -55,38 +55,38 @@ from proxy.errors import ExitStatus
 # Scenarios: the processes in which system calls fail, and what the server is doing meanwhile.
 
 
-NEVER_REACHED_SYSCALL_OCCURRENCE: Final = 1 << 60  # a call number that is never reached
+_NEVER_REACHED_SYSCALL_OCCURRENCE: Final = 1 << 60  # a call number that is never reached
 WAIT_TIMEOUT_S: Final = 15.0
-NEW_WORKERS_TIMEOUT_S: Final = 60.0  # includes 30 s for a worker that never starts
+_NEW_WORKERS_TIMEOUT_S: Final = 60.0  # includes 30 s for a worker that never starts
 USER_COUNT: Final = 6
 
 
-def supervisor_pid_range(bench: SyscallFaultTestBench) -> PidRange:
+def _supervisor_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     return bench.current_server.pid, bench.current_server.pid
 
 
-def worker_pid_range(bench: SyscallFaultTestBench) -> PidRange:
+def _worker_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     return min(bench.worker_pids()), max(bench.worker_pids())
 
 
-def child_pid_range(bench: SyscallFaultTestBench) -> PidRange:
+def _child_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     pids = bench.child_pids_by_title().values()
     return min(pids), max(pids)
 
 
-def pid_range_of_future_processes(bench: SyscallFaultTestBench) -> PidRange:
+def _pid_range_of_future_processes(bench: SyscallFaultTestBench) -> PidRange:
     """Return the PID range of processes forked from now on, allowing for PID wraparound."""
     last_pid = int(Path("/proc/loadavg").read_text().split()[-1])
     server_pids = [bench.current_server.pid, *bench.child_pids_by_title().values()]
     return last_pid + 1, min((pid for pid in server_pids if pid > last_pid), default=MAX_PID) - 1
 
 
-def control_process_pid_range(bench: SyscallFaultTestBench) -> PidRange:
+def _control_process_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     pid = bench.child_pids_by_title()["control"]
     return pid, pid
 
 
-def storage_process_pid_range(bench: SyscallFaultTestBench) -> PidRange:
+def _storage_process_pid_range(bench: SyscallFaultTestBench) -> PidRange:
     pid = bench.child_pids_by_title()["storage"]
     return pid, pid
 
@@ -116,7 +116,9 @@ class SyscallFaultScenario:
     def count_system_calls(self, bench: SyscallFaultTestBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
         bench.ensure_running(self.uses_database)
-        self._perform_action_with_fault(bench, "", NEVER_REACHED_SYSCALL_OCCURRENCE, FaultOutcome())
+        self._perform_action_with_fault(
+            bench, "", _NEVER_REACHED_SYSCALL_OCCURRENCE, FaultOutcome()
+        )
         return bench.fault_injector.syscall_counts
 
     def _perform_action_with_fault(
@@ -135,17 +137,17 @@ def reload_server(bench: SyscallFaultTestBench) -> bool:
 
     The outcome is read from the server's reload counters, because log lines may be suppressed.
     """
-    counters_before = read_reload_counters(bench)
+    counters_before = _read_reload_counters(bench)
     bench.current_server.signal(signal.SIGHUP)
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
-        if (now := read_reload_counters(bench)) != counters_before:
+        if (now := _read_reload_counters(bench)) != counters_before:
             return now["sipherd:reloads"] > counters_before["sipherd:reloads"]
         time.sleep(0.01)
     return False
 
 
-def read_reload_counters(bench: SyscallFaultTestBench) -> dict[str, int]:
+def _read_reload_counters(bench: SyscallFaultTestBench) -> dict[str, int]:
     """Return the counters of applied and rejected reloads."""
     names = ["reloads", "reloads_refused"]
     counters: dict[str, int] | None = None
@@ -154,7 +156,7 @@ def read_reload_counters(bench: SyscallFaultTestBench) -> dict[str, int]:
     return counters or {}
 
 
-def kill_and_replace_worker(bench: SyscallFaultTestBench) -> bool:
+def _kill_and_replace_worker(bench: SyscallFaultTestBench) -> bool:
     """Kill a worker and return True if it is replaced and the server responds."""
     victim = bench.kill_worker()
     deadline = time.monotonic() + WAIT_TIMEOUT_S
@@ -168,23 +170,23 @@ def kill_and_replace_worker(bench: SyscallFaultTestBench) -> bool:
     return False
 
 
-def add_and_remove_worker(bench: SyscallFaultTestBench) -> bool:
+def _add_and_remove_worker(bench: SyscallFaultTestBench) -> bool:
     """Make the supervisor add a worker (SIGTTIN), stop the fault injection, and make it remove a
     worker (SIGTTOU). Return True if both steps succeed.
     """
-    if not signal_and_await_new_workers(bench, signal.SIGTTIN):
+    if not _signal_and_await_new_workers(bench, signal.SIGTTIN):
         return False
     bench.fault_injector.stop()
-    return signal_and_await_new_workers(bench, signal.SIGTTOU)
+    return _signal_and_await_new_workers(bench, signal.SIGTTOU)
 
 
-def signal_and_await_new_workers(bench: SyscallFaultTestBench, signal_number: int) -> bool:
+def _signal_and_await_new_workers(bench: SyscallFaultTestBench, signal_number: int) -> bool:
     """Send the supervisor a signal, and return True if it replaces all workers with new ones."""
     old_pids = set(bench.worker_pids())
     # not len(before), because a worker may be restarting
     expected = WORKER_COUNT + (signal_number == signal.SIGTTIN)
     bench.current_server.signal(signal_number)
-    deadline = time.monotonic() + NEW_WORKERS_TIMEOUT_S
+    deadline = time.monotonic() + _NEW_WORKERS_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
         now = set(bench.worker_pids())
         if len(now) == expected and not now & old_pids:
@@ -195,7 +197,7 @@ def signal_and_await_new_workers(bench: SyscallFaultTestBench, signal_number: in
     return False
 
 
-def register_and_call(bench: SyscallFaultTestBench) -> bool:
+def _register_and_call(bench: SyscallFaultTestBench) -> bool:
     """Register, refresh, unregister and call; return True if everything got a 200."""
     phones, statuses = bench.phone_pair, []
     for number in range(USER_COUNT):
@@ -206,13 +208,13 @@ def register_and_call(bench: SyscallFaultTestBench) -> bool:
     return {*statuses} == {200} and {*calls} == {(200, 200)}
 
 
-def register_with_db_commit(bench: SyscallFaultTestBench) -> bool:
+def _register_with_db_commit(bench: SyscallFaultTestBench) -> bool:
     """Send REGISTERs whose responses wait for a database commit; True if all got a 200."""
     statuses = [bench.phone_pair.register(f"user{number}") for number in range(3)]
     return {*statuses, bench.phone_pair.register("user0", expires=0)} == {200}
 
 
-def run_control_commands(bench: SyscallFaultTestBench) -> bool:
+def _run_control_commands(bench: SyscallFaultTestBench) -> bool:
     """Run some control commands and return True if all succeed."""
     results = [
         bench.run_control_command("ul_dump", {}),
@@ -277,7 +279,7 @@ class ServerStartFaultScenario(SyscallFaultScenario):
             self.uses_database,
             bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
         )
-        bench.fault_injector.inject("", NEVER_REACHED_SYSCALL_OCCURRENCE)
+        bench.fault_injector.inject("", _NEVER_REACHED_SYSCALL_OCCURRENCE)
         server.start_without_waiting(self.processes_to_inject_into)
         server.wait_until_running(START_TIMEOUT_S)
         bench.discard_server()
@@ -325,63 +327,65 @@ def stop_server(bench: SyscallFaultTestBench) -> bool:
     return False
 
 
-def pid_range_matching_no_process(bench: SyscallFaultTestBench) -> PidRange:
+def _pid_range_matching_no_process(bench: SyscallFaultTestBench) -> PidRange:
     return 0, 0
 
 
 SCENARIOS: Final = (
-    ServerStartFaultScenario("start of the supervisor", pid_range_matching_no_process, stop_server),
+    ServerStartFaultScenario(
+        "start of the supervisor", _pid_range_matching_no_process, stop_server
+    ),
     ServerStartFaultScenario(
         "start of the children",
-        pid_range_matching_no_process,
+        _pid_range_matching_no_process,
         stop_server,
         processes_to_inject_into="children",
     ),
     ServerStartFaultScenario(
         "restart of the supervisor",
-        pid_range_matching_no_process,
+        _pid_range_matching_no_process,
         stop_server,
         is_restart_after_kill=True,
     ),
     ServerStartFaultScenario(
         "restart of the children",
-        pid_range_matching_no_process,
+        _pid_range_matching_no_process,
         stop_server,
         processes_to_inject_into="children",
         is_restart_after_kill=True,
     ),
-    SyscallFaultScenario("reload by the supervisor", supervisor_pid_range, reload_server),
-    SyscallFaultScenario("reload by its trial", pid_range_of_future_processes, reload_server),
-    SyscallFaultScenario("reload by the children", child_pid_range, reload_server),
+    SyscallFaultScenario("reload by the supervisor", _supervisor_pid_range, reload_server),
+    SyscallFaultScenario("reload by its trial", _pid_range_of_future_processes, reload_server),
+    SyscallFaultScenario("reload by the children", _child_pid_range, reload_server),
     SyscallFaultScenario(
-        "replacement by the supervisor", supervisor_pid_range, kill_and_replace_worker
+        "replacement by the supervisor", _supervisor_pid_range, _kill_and_replace_worker
     ),
     SyscallFaultScenario(
-        "replacement by the new worker", pid_range_of_future_processes, kill_and_replace_worker
+        "replacement by the new worker", _pid_range_of_future_processes, _kill_and_replace_worker
     ),
     SyscallFaultScenario(
-        "generation by the supervisor", supervisor_pid_range, add_and_remove_worker
+        "generation by the supervisor", _supervisor_pid_range, _add_and_remove_worker
     ),
     SyscallFaultScenario(
-        "generation by the new workers", pid_range_of_future_processes, add_and_remove_worker
+        "generation by the new workers", _pid_range_of_future_processes, _add_and_remove_worker
     ),
-    SyscallFaultScenario("registering and calling", worker_pid_range, register_and_call),
+    SyscallFaultScenario("registering and calling", _worker_pid_range, _register_and_call),
     SyscallFaultScenario(
-        "commit", storage_process_pid_range, register_with_db_commit, uses_database=True
+        "commit", _storage_process_pid_range, _register_with_db_commit, uses_database=True
     ),
-    SyscallFaultScenario("commands", control_process_pid_range, run_control_commands),
-    ServerStopFaultScenario("stop by the supervisor", supervisor_pid_range, stop_server),
-    ServerStopFaultScenario("stop by the children", child_pid_range, stop_server),
+    SyscallFaultScenario("commands", _control_process_pid_range, _run_control_commands),
+    ServerStopFaultScenario("stop by the supervisor", _supervisor_pid_range, stop_server),
+    ServerStopFaultScenario("stop by the children", _child_pid_range, stop_server),
 )
 
 
 # -- the run --------------------------------------------------------------------------------------
 
 
-MAX_CONSECUTIVE_UNTRIGGERED_FAULTS = 2  # unreached call numbers in a row that end a series
+_MAX_CONSECUTIVE_UNTRIGGERED_FAULTS = 2  # unreached call numbers in a row that end a series
 
 
-class FaultInjectionRun:
+class _FaultInjectionRun:
     """One run of the test that makes the server's system calls fail. It runs the scenarios, and
     collects the counts of injected faults and the problems found.
     """
@@ -394,7 +398,7 @@ class FaultInjectionRun:
         self.crashes: Counter[str] = Counter()
         self.failures: list[dict[str, Any]] = []
 
-    def inject_one_fault(
+    def _inject_one_fault(
         self, scenario: SyscallFaultScenario, syscall: str, occurrence: int
     ) -> bool:
         """Run a scenario with one failing system call; return True if that system call was made."""
@@ -410,7 +414,7 @@ class FaultInjectionRun:
             self.server_test_bench.discard_server()
         return outcome.was_fault_injected
 
-    def fail_each_occurrence(
+    def _fail_each_occurrence(
         self,
         scenario: SyscallFaultScenario,
         syscall: str,
@@ -420,14 +424,14 @@ class FaultInjectionRun:
         """Make each occurrence of one system call fail in turn, in one scenario."""
         misses = 0
         for occurrence in range(1, args.upto + 1):
-            misses = 0 if self.inject_one_fault(scenario, syscall, occurrence) else misses + 1
-            if misses >= MAX_CONSECUTIVE_UNTRIGGERED_FAULTS:
+            misses = 0 if self._inject_one_fault(scenario, syscall, occurrence) else misses + 1
+            if misses >= _MAX_CONSECUTIVE_UNTRIGGERED_FAULTS:
                 return
         higher_occurrences = range(args.upto + 1, call_count + 1)
         for occurrence in self.rng.sample(
             higher_occurrences, min(args.beyond, len(higher_occurrences))
         ):
-            self.inject_one_fault(scenario, syscall, occurrence)
+            self._inject_one_fault(scenario, syscall, occurrence)
 
     def count_syscalls_per_scenario(
         self, name_filters: list[str]
@@ -456,7 +460,7 @@ class FaultInjectionRun:
         pairs = sorted(call_counts, key=lambda pair: (pair[0].name, pair[1]))
         for _ in range(args.sample):
             scenario, syscall = self.rng.choice(pairs)
-            self.inject_one_fault(
+            self._inject_one_fault(
                 scenario, syscall, self.rng.randint(1, min(call_counts[scenario, syscall], 2_000))
             )
 
@@ -466,7 +470,7 @@ class FaultInjectionRun:
         """Make each occurrence of each selected system call fail in turn, and print progress."""
         for (scenario, syscall), call_count in call_counts.items():
             started_at, count_before = time.monotonic(), self.injected_fault_counts[scenario.name]
-            self.fail_each_occurrence(scenario, syscall, call_count, args)
+            self._fail_each_occurrence(scenario, syscall, call_count, args)
             injected = self.injected_fault_counts[scenario.name] - count_before
             print(
                 f"{scenario.name}: {syscall} ({call_count} seen): {injected} tried in "
@@ -485,7 +489,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
         environment["FAILING_CALLS_TRACE"] = "1"
     fork_server = ForkServerClient({**environment, "PYTHONMALLOC": "malloc"})
     bench = SyscallFaultTestBench(faults, fork_server, directory)
-    run = FaultInjectionRun(bench, random.Random(args.seed))
+    run = _FaultInjectionRun(bench, random.Random(args.seed))
     try:
         call_counts = run.count_syscalls_per_scenario(args.words)
         (run.inject_random_faults if args.sample else run.fail_each_syscall_in_turn)(

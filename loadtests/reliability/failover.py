@@ -185,7 +185,7 @@ class FailoverNode(Sipherd):
 # -- the run --------------------------------------------------------------------------------------
 
 
-class FailoverRun:
+class _FailoverRun:
     """One run of the failover test: its two nodes, and the calls that are in progress when the
     virtual IP moves.
     """
@@ -229,15 +229,15 @@ class FailoverRun:
         await asyncio.wait(ready, timeout=TRANSACTION_TIMEOUT_S)
         await asyncio.sleep(self.args.pause)
         self.report_fields["before"] = await asyncio.to_thread(
-            self.dialog_counts_by_node, self.nodes
+            self._dialog_counts_by_node, self.nodes
         )
         self.failover_events.node_about_to_fail.set()
-        await asyncio.to_thread(self.end_calls_by_command)
+        await asyncio.to_thread(self._end_calls_by_command)
         await asyncio.sleep(0.3)
         await asyncio.to_thread(self.fail_over)
         self.failover_events.virtual_ip_moved.set()
         if self.args.how == "return":
-            await asyncio.to_thread(self.fail_back)
+            await asyncio.to_thread(self._fail_back)
         surviving_calls = [
             call
             for call in self.calls
@@ -248,7 +248,7 @@ class FailoverRun:
             if all(call.is_up for call in surviving_calls):
                 break
             await asyncio.sleep(0.05)
-        await self.compare_dialog_counts(
+        await self._compare_dialog_counts(
             self.nodes if self.args.how == "return" else self.nodes[1:]
         )
         self.failover_events.hang_up_allowed.set()
@@ -259,14 +259,14 @@ class FailoverRun:
         for phone_socket in sockets + [phone.phone_socket for phone in phones]:
             phone_socket.close()
 
-    async def compare_dialog_counts(self, nodes: list[FailoverNode]) -> None:
+    async def _compare_dialog_counts(self, nodes: list[FailoverNode]) -> None:
         """Wait until the nodes' dialog counts match the calls that are up, and record both."""
         for _ in range(20):
             await asyncio.sleep(0.25)
             live_count = sum(
                 call.is_up and not call.remote_hang_up_event.is_set() for call in self.calls
             )
-            actual_counts = await asyncio.to_thread(self.dialog_counts_by_node, nodes)
+            actual_counts = await asyncio.to_thread(self._dialog_counts_by_node, nodes)
             self.report_fields |= {"live": live_count, "after": actual_counts}
             if all(
                 counts["dialogs"] == counts["profile"] == live_count
@@ -274,11 +274,11 @@ class FailoverRun:
             ):
                 return
 
-    def dialog_counts_by_node(self, nodes: list[FailoverNode]) -> dict[int, dict[str, Any]]:
+    def _dialog_counts_by_node(self, nodes: list[FailoverNode]) -> dict[int, dict[str, Any]]:
         """Return the dialog counts of each node."""
         return {node.node_number: node.dialog_counts() for node in nodes}
 
-    def end_calls_by_command(self) -> None:
+    def _end_calls_by_command(self) -> None:
         """Run `dlg_end_dlg` on the second node for each call whose test scenario is to be ended by
         an operator.
         """
@@ -297,7 +297,7 @@ class FailoverRun:
             self.counters.failures.append("the second node is not active for the virtual IP")
         self.report_fields["seconds_to_active"] = round(time.monotonic() - started_at, 2)
 
-    def fail_back(self) -> None:
+    def _fail_back(self) -> None:
         """Restart the first node with its old tables and move the virtual IP back to it."""
         first = self.nodes[0]
         first.start(30.0)
@@ -308,7 +308,7 @@ class FailoverRun:
             self.counters.failures.append("the first node is not active for the virtual IP")
 
 
-def check_call_endings(run: FailoverRun) -> dict[str, Any]:
+def _check_call_endings(run: _FailoverRun) -> dict[str, Any]:
     """After a failover, report the dialogs left on the second node, and the calls that do not have
     exactly one correct CDR.
     """
@@ -355,10 +355,10 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
                     raise ServerFailed(
                         f"node {node.node_number} is not synced:\n{node.log[-4000:]}"
                     )
-            run = FailoverRun(network, [first, second], args)
+            run = _FailoverRun(network, [first, second], args)
             with network.in_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls())
-            audit = check_call_endings(run)
+            audit = _check_call_endings(run)
             table_check = second.run_table_check()
             logs = first.log + second.log
     before = run.report_fields["before"]

@@ -119,7 +119,7 @@ class RegistrantWithHistory(Registrant):
         return "lost" if confirmed.adds_binding else "resurrected"
 
 
-class RegistrationLoad:
+class _RegistrationLoad:
     """The simulated phones that keep registering during a cluster fault scenario, and the counts of
     their results.
     """
@@ -207,15 +207,15 @@ class RegistrationLoad:
 # -- the run --------------------------------------------------------------------------------------
 
 
-MAX_CLUSTER_CONVERGENCE_S: Final = 5.0
-CONVERGENCE_TIMEOUT_S: Final = 60.0
-MAX_NODE_STATUS_AGE_S: Final = 0.3  # maximum age of a node's status report
-POST_FAULT_LOAD_DURATION_S: Final = 2.0  # minimum duration of load after the fault
-RARELY_REGISTERING_PHONE_COUNT, OFTEN_REGISTERING_PHONE_COUNT = 300, 100
+_MAX_CLUSTER_CONVERGENCE_S: Final = 5.0
+_CONVERGENCE_TIMEOUT_S: Final = 60.0
+_MAX_NODE_STATUS_AGE_S: Final = 0.3  # maximum age of a node's status report
+_POST_FAULT_LOAD_DURATION_S: Final = 2.0  # minimum duration of load after the fault
+_RARELY_REGISTERING_PHONE_COUNT, _OFTEN_REGISTERING_PHONE_COUNT = 300, 100
 ScenarioResult = dict[str, Any]
 
 
-class ScenarioRun:
+class _ScenarioRun:
     """One run of a cluster fault scenario, such as a partition, with its nodes and the phones that
     register meanwhile.
     """
@@ -229,12 +229,12 @@ class ScenarioRun:
     ) -> None:
         self.scenario, self.lossy_links, self.nodes = scenario, lossy_links, nodes
         addresses = {node.node_number: (node.host, SIP_PORT) for node in nodes}
-        self.registration_load = RegistrationLoad(addresses, seed, scenario.phones_use_any_node)
+        self.registration_load = _RegistrationLoad(addresses, seed, scenario.phones_use_any_node)
 
     async def run_scenario(self, seconds: float) -> ScenarioResult:
         """Run the scenario under load and return the results."""
         await self.registration_load.create_and_register_phones(
-            RARELY_REGISTERING_PHONE_COUNT, OFTEN_REGISTERING_PHONE_COUNT
+            _RARELY_REGISTERING_PHONE_COUNT, _OFTEN_REGISTERING_PHONE_COUNT
         )
         await asyncio.to_thread(wait_for_convergence, self.nodes)
         load_task = asyncio.create_task(self.registration_load.run())
@@ -245,15 +245,15 @@ class ScenarioRun:
         await asyncio.to_thread(self.scenario.inject_fault, self.lossy_links, self.nodes, seconds)
         healed_at = time.monotonic()
         first_agreement_s = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, healed_at)
-        await asyncio.sleep(max(0.0, healed_at + POST_FAULT_LOAD_DURATION_S - time.monotonic()))
+        await asyncio.sleep(max(0.0, healed_at + _POST_FAULT_LOAD_DURATION_S - time.monotonic()))
         self.registration_load.stop_event.set()
         await load_task
         stopped_at = time.monotonic()
         last_agreement_s = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, stopped_at)
-        results = await asyncio.to_thread(self.check_bindings)
+        results = await asyncio.to_thread(self._check_bindings)
         return {"equal_s": first_agreement_s, "equal_after_load_s": last_agreement_s, **results}
 
-    def check_bindings(self) -> ScenarioResult:
+    def _check_bindings(self) -> ScenarioResult:
         """Compare the nodes' bindings with what was confirmed to the phones."""
         verdicts = [
             self.registration_load.group_phones_by_binding_correctness(node.contact_cseq_by_user())
@@ -277,16 +277,16 @@ class ScenarioRun:
 
 def wait_until_nodes_agree(nodes: list[FaultInjectionNode], since: float) -> float | None:
     """Wait until all nodes agree; return the seconds from `since`, or None on timeout."""
-    while (elapsed_s := time.monotonic() - since) < CONVERGENCE_TIMEOUT_S:
+    while (elapsed_s := time.monotonic() - since) < _CONVERGENCE_TIMEOUT_S:
         if are_nodes_in_sync(nodes):
-            time.sleep(MAX_NODE_STATUS_AGE_S)  # the status reports may be stale
+            time.sleep(_MAX_NODE_STATUS_AGE_S)  # the status reports may be stale
             if are_nodes_in_sync(nodes):
                 return round(elapsed_s, 2)
         time.sleep(0.05)
     return None
 
 
-def run_fault_scenario(
+def _run_fault_scenario(
     scenario: ClusterFaultScenario, args: argparse.Namespace, directory: Path
 ) -> ScenarioResult:
     """Run one scenario on fresh nodes and return the results."""
@@ -297,7 +297,7 @@ def run_fault_scenario(
             for node in nodes:
                 node.start(30.0)
             wait_for_convergence(nodes)
-            run = ScenarioRun(scenario, links, nodes, args.seed)
+            run = _ScenarioRun(scenario, links, nodes, args.seed)
             with links.in_namespace(PHONES_NAMESPACE):
                 results = asyncio.run(run.run_scenario(args.seconds))
             results["table_clean"] = all(node.run_table_check().returncode == 0 for node in nodes)
@@ -312,12 +312,12 @@ def run_fault_scenario(
     return results
 
 
-def passes_all_checks(result: ScenarioResult) -> bool:
+def _passes_all_checks(result: ScenarioResult) -> bool:
     """Return True if a scenario's results pass all checks."""
     equal_s = result["equal_s"]
     return (
         equal_s is not None
-        and equal_s <= MAX_CLUSTER_CONVERGENCE_S
+        and equal_s <= _MAX_CLUSTER_CONVERGENCE_S
         and result["equal_after_load_s"] is not None
         and not (result["lost"] or result["resurrected"] or result["internal_errors"])
         and not result["refused"]
@@ -352,7 +352,7 @@ def main() -> int:
     for name in args.scenarios or SCENARIO_BY_NAME:
         with tempfile.TemporaryDirectory(prefix="faults-") as directory:
             try:
-                results[name] = result = run_fault_scenario(
+                results[name] = result = _run_fault_scenario(
                     SCENARIO_BY_NAME[name], args, Path(directory)
                 )
             except NamespacesNotPermitted as error:
@@ -364,9 +364,9 @@ def main() -> int:
         agreement_text = "never" if result["equal_s"] is None else f"{result['equal_s']:.1f} s"
         print(
             f"{name:22} {result['acknowledged']:12} {result['lost']:5} {result['resurrected']:11}"
-            f" {agreement_text:>7}{'' if passes_all_checks(result) else '  FAILED'}"
+            f" {agreement_text:>7}{'' if _passes_all_checks(result) else '  FAILED'}"
         )
-    return 0 if all(map(passes_all_checks, results.values())) else 1
+    return 0 if all(map(_passes_all_checks, results.values())) else 1
 
 
 if __name__ == "__main__":

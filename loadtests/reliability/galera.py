@@ -40,15 +40,15 @@ from workers.storage.setup import create_tables
 # -- A Galera cluster of MariaDB servers on this machine, and haproxy in front of them ------------
 
 
-GALERA_LIBRARY_PATHS = ("/usr/lib/galera/libgalera_smm.so", "/usr/lib/libgalera_smm.so")
-HAPROXY_START_TIMEOUT_S, SYNC_TIMEOUT_S = 10.0, 60.0
-WSREP_SYNC_WAIT_SQL = "SET%20SESSION%20wsrep_sync_wait=3"  # wait for commits made on other nodes
+_GALERA_LIBRARY_PATHS = ("/usr/lib/galera/libgalera_smm.so", "/usr/lib/libgalera_smm.so")
+_HAPROXY_START_TIMEOUT_S, _SYNC_TIMEOUT_S = 10.0, 60.0
+_WSREP_SYNC_WAIT_SQL = "SET%20SESSION%20wsrep_sync_wait=3"  # wait for commits made on other nodes
 # Faster failure detection than Galera's default of about five seconds.
-FAST_FAILURE_DETECTION_OPTIONS = (
+_FAST_FAILURE_DETECTION_OPTIONS = (
     "evs.keepalive_period=PT0.3S;evs.suspect_timeout=PT1.5S;evs.inactive_check_period=PT0.3S;"
     "evs.inactive_timeout=PT3S;evs.install_timeout=PT3S"
 )
-HAPROXY_CONFIG_TEMPLATE = """global
+_HAPROXY_CONFIG_TEMPLATE = """global
     stats socket {folder}/haproxy.stats
 defaults
     mode tcp
@@ -64,9 +64,9 @@ listen database
 """
 
 
-def galera_library_path() -> str:
+def _galera_library_path() -> str:
     """Return the path of the library from Debian's galera-4, or "" if it is not installed."""
-    return next((path for path in GALERA_LIBRARY_PATHS if Path(path).exists()), "")
+    return next((path for path in _GALERA_LIBRARY_PATHS if Path(path).exists()), "")
 
 
 class GaleraNode(MariaDb):
@@ -89,7 +89,7 @@ class GaleraNode(MariaDb):
         host = self.replication_address.partition(":")[0]
         self.command_line_options = (
             "--wsrep-on=ON",
-            f"--wsrep-provider={galera_library_path()}",
+            f"--wsrep-provider={_galera_library_path()}",
             "--wsrep-cluster-name=loadtest",
             f"--wsrep-cluster-address=gcomm://{','.join(peers)}",
             f"--wsrep-node-address={host}",
@@ -97,7 +97,7 @@ class GaleraNode(MariaDb):
             "--wsrep-sst-method=rsync",
             f"--wsrep-sst-receive-address={self.snapshot_transfer_address}",
             f"--wsrep-provider-options=gmcast.listen_addr=tcp://{self.replication_address};"
-            f"ist.recv_addr={self.incremental_transfer_address};{FAST_FAILURE_DETECTION_OPTIONS}",
+            f"ist.recv_addr={self.incremental_transfer_address};{_FAST_FAILURE_DETECTION_OPTIONS}",
             "--binlog-format=ROW",
             "--innodb-autoinc-lock-mode=2",
             *(() if peers else ("--wsrep-new-cluster",)),
@@ -143,7 +143,7 @@ class GaleraCluster:
         )
         file = self.directory / "haproxy.cfg"
         file.write_text(
-            HAPROXY_CONFIG_TEMPLATE.format(
+            _HAPROXY_CONFIG_TEMPLATE.format(
                 folder=self.directory,
                 port=self.haproxy_port,
                 servers=servers,
@@ -153,7 +153,7 @@ class GaleraCluster:
         with (self.directory / "haproxy.log").open("ab") as log:
             command = ["haproxy", "-db", "-f", str(file)]
             self.haproxy_process = subprocess.Popen(command, stdout=log, stderr=log)
-        deadline = time.monotonic() + HAPROXY_START_TIMEOUT_S
+        deadline = time.monotonic() + _HAPROXY_START_TIMEOUT_S
         while not self._is_haproxy_listening():
             assert time.monotonic() < deadline, "haproxy does not listen"
             time.sleep(0.05)
@@ -183,7 +183,7 @@ class GaleraCluster:
         return (
             direct_url.replace(f":{node.port}/", f":{self.haproxy_port}/")
             + "?init_command="
-            + WSREP_SYNC_WAIT_SQL
+            + _WSREP_SYNC_WAIT_SQL
         )
 
     def count_conflicts(self) -> int:
@@ -193,7 +193,7 @@ class GaleraCluster:
 
     def wait_synced(self) -> None:
         """Wait until all running nodes have applied their receive queue."""
-        deadline = time.monotonic() + SYNC_TIMEOUT_S
+        deadline = time.monotonic() + _SYNC_TIMEOUT_S
         for node in self.nodes:
             while node.wsrep_status("local_recv_queue") not in {"0", ""}:
                 assert time.monotonic() < deadline, "a Galera node does not catch up"
@@ -208,32 +208,32 @@ class GaleraCluster:
             node.stop()
 
 
-def are_galera_tools_installed() -> bool:
+def _are_galera_tools_installed() -> bool:
     """Return True if Galera, HAProxy and rsync are installed."""
-    return bool(galera_library_path() and shutil.which("haproxy") and shutil.which("rsync"))
+    return bool(_galera_library_path() and shutil.which("haproxy") and shutil.which("rsync"))
 
 
 # -- the run --------------------------------------------------------------------------------------
 
 
-SIP_RESPONSE_PATTERN = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
+_SIP_RESPONSE_PATTERN = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
 STORAGE_MODES = ("single-instance-sql-write-through", "sql-only")
 REGISTER_RESPONSE_TIMEOUT_S = 3.0  # response timeout of a round; longer than wait_seconds
 RECOVERY_TIMEOUT_S = 60.0
 
 
-def create_phone_for_node(node: StorageNode) -> Phone:
+def _create_phone_for_node(node: StorageNode) -> Phone:
     """Return a phone that registers users and makes calls at a node."""
     return Phone("caller", ("127.0.0.1", node.port))
 
 
-class ConcurrentlyRegisteringPhones:
+class _ConcurrentlyRegisteringPhones:
     """Phones that register the same users with the same contact at every server at once, to provoke
     database write conflicts.
     """
 
     def __init__(self, nodes: list[StorageNode], users: int) -> None:
-        self.phones = [create_phone_for_node(node) for node in nodes]
+        self.phones = [_create_phone_for_node(node) for node in nodes]
         self.users = [f"u{number}" for number in range(users)]
         self.cseq = 0
         self.status_counts: Counter[int] = Counter()
@@ -241,7 +241,7 @@ class ConcurrentlyRegisteringPhones:
         self.confirmed_cseqs: dict[tuple[str, str], int] = {}
         self.current_outage_s = self.longest_outage_s = 0.0
 
-    def register_all_once(self) -> None:
+    def _register_all_once(self) -> None:
         """Register all users at all servers at once and record the 200 responses."""
         self.cseq += 1
         for user in self.users:
@@ -257,7 +257,7 @@ class ConcurrentlyRegisteringPhones:
             for sock in select.select([phone.sock for phone in self.phones], [], [], remaining_s)[
                 0
             ]:
-                match = SIP_RESPONSE_PATTERN.match(sock.recv(65_535).decode())
+                match = _SIP_RESPONSE_PATTERN.match(sock.recv(65_535).decode())
                 if match is None:  # a NAT keepalive, sent because source port and Contact differ
                     continue
                 status, server, user, cseq = match.groups()
@@ -276,7 +276,7 @@ class ConcurrentlyRegisteringPhones:
         """Re-register all users repeatedly for `seconds`, and return the number of repetitions."""
         deadline, first_cseq = time.monotonic() + seconds, self.cseq
         while time.monotonic() < deadline:
-            self.register_all_once()
+            self._register_all_once()
         return self.cseq - first_cseq
 
     def find_unstored_registrations(self, cluster: GaleraCluster, live_node: int) -> list[str]:
@@ -319,14 +319,14 @@ def running_sipherd_pair(directory: Path, url: str, mode: str) -> Iterator[list[
             node.cleanup()
 
 
-def count_retried_transactions(nodes: list[StorageNode]) -> int:
+def _count_retried_transactions(nodes: list[StorageNode]) -> int:
     """Return the number of database transactions that the servers have retried."""
     return sum(int(node.ctl("db_status")["databases"][0]["repeated"]) for node in nodes)
 
 
-def count_failed_cross_node_lookups(nodes: list[StorageNode], tries: int) -> int:
+def _count_failed_cross_node_lookups(nodes: list[StorageNode], tries: int) -> int:
     """Register at one server, call via the other, and return the number of failed lookups."""
-    phones = [create_phone_for_node(node) for node in nodes]
+    phones = [_create_phone_for_node(node) for node in nodes]
     failed_count = 0
     for attempt in range(tries):
         callee, caller = phones[attempt % 2], phones[1 - attempt % 2]
@@ -345,17 +345,17 @@ def count_failed_cross_node_lookups(nodes: list[StorageNode], tries: int) -> int
     return failed_count
 
 
-def check_storage_mode(
+def _check_storage_mode(
     directory: Path, cluster: GaleraCluster, mode: str, args: argparse.Namespace
 ) -> list[str]:
     """Test conflicts, crashes and quorum loss in one storage mode; return the failures."""
     failures: list[str] = []
     cluster.nodes[0].execute_sql("DELETE FROM location", "sipherd")
     with running_sipherd_pair(directory, cluster.url("sipherd"), mode) as nodes:
-        writers = ConcurrentlyRegisteringPhones(nodes, args.users)
+        writers = _ConcurrentlyRegisteringPhones(nodes, args.users)
 
         def run_phase(name: str, seconds: float, live_node: int = -1) -> None:
-            conflicts, retries = cluster.count_conflicts(), count_retried_transactions(nodes)
+            conflicts, retries = cluster.count_conflicts(), _count_retried_transactions(nodes)
             writers.status_counts.clear()
             writers.longest_outage_s = 0.0
             rounds = writers.run(seconds)
@@ -363,7 +363,7 @@ def check_storage_mode(
             print(
                 f"{mode}, {name}: {rounds} rounds, responses {dict(writers.status_counts)}, "
                 f"Galera conflicts {max(0, cluster.count_conflicts() - conflicts)}, retried "
-                f"{count_retried_transactions(nodes) - retries}, longest without a 200 "
+                f"{_count_retried_transactions(nodes) - retries}, longest without a 200 "
                 f"{writers.longest_outage_s:.1f} s",
                 flush=True,
             )
@@ -373,7 +373,7 @@ def check_storage_mode(
         run_phase("both write", args.seconds, 0)
         if set(writers.status_counts) != {200}:
             failures.append(f"{mode}: conflicting REGISTERs got {dict(writers.status_counts)}")
-        if mode == "sql-only" and (failed_lookups := count_failed_cross_node_lookups(nodes, 50)):
+        if mode == "sql-only" and (failed_lookups := _count_failed_cross_node_lookups(nodes, 50)):
             failures.append(
                 f"{mode}: {failed_lookups} of 50 registrations were not seen by the other"
             )
@@ -400,7 +400,7 @@ def main() -> int:
     """Run the test, print the failures and return the exit status."""
     parser = build_option_parser(__doc__, seconds=10.0, users=40, deaths=3, idle=3_600.0)
     args = parser.parse_args()
-    if not are_galera_tools_installed():
+    if not _are_galera_tools_installed():
         parser.error("the packages galera-4, haproxy and rsync are needed")
     directory = Path(tempfile.mkdtemp(prefix="sipherd-galera-"))
     cluster = GaleraCluster(directory, 3, args.idle)
@@ -410,7 +410,7 @@ def main() -> int:
         failures = [
             message
             for mode in STORAGE_MODES
-            for message in check_storage_mode(directory, cluster, mode, args)
+            for message in _check_storage_mode(directory, cluster, mode, args)
         ]
     finally:
         cluster.stop()

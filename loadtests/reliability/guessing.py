@@ -23,7 +23,7 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
 from loadtests.results.command import build_option_parser
 
-CORRECT_PASSWORD = "correct-horse"
+_CORRECT_PASSWORD = "correct-horse"
 SERVER_SETTINGS_TOML = """
 [auth]
 enabled = true
@@ -68,11 +68,11 @@ def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object
         server.run_command("db", "create", *config)
         for number in range(user_count // 2):
             server.run_command(
-                "db", "add-user", f"user{number}@{DOMAIN}", *config, text=CORRECT_PASSWORD
+                "db", "add-user", f"user{number}@{DOMAIN}", *config, text=_CORRECT_PASSWORD
             )
         with server:
             address = (server.host, server.port)
-            correct_statuses = [PasswordGuesser(address, "user0").guess(CORRECT_PASSWORD, 0)]
+            correct_statuses = [PasswordGuesser(address, "user0").guess(_CORRECT_PASSWORD, 0)]
             guessers = [
                 PasswordGuesser(address, f"user{number % user_count}")
                 for number in range(phone_count)
@@ -83,7 +83,7 @@ def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object
                 status = guessers[number % phone_count].guess(f"guess {number}", number)
                 statuses[status] = statuses.get(status, 0) + 1
             seconds = time.monotonic() - started_at
-            correct_statuses.append(PasswordGuesser(address, "user0").guess(CORRECT_PASSWORD, 1))
+            correct_statuses.append(PasswordGuesser(address, "user0").guess(_CORRECT_PASSWORD, 1))
             statistics = server.statistics("sipherd:")
             return {
                 "tries": guess_count,

@@ -62,12 +62,12 @@ from workers.tables.shared_files import PROCESS_TABLE_FILE
 
 POLL_INTERVAL_S = 0.002
 # poll interval for several roles; faster polling would use half a CPU
-POLL_INTERVAL_FOR_SEVERAL_ROLES_S = 0.02
-PROCESS_RESTART_TIMEOUT_S = 5.0  # timeout for the replacement process to exist
-FIRST_HEARTBEAT_TIMEOUT_S = 20.0  # timeout for its first heartbeat
+_POLL_INTERVAL_FOR_SEVERAL_ROLES_S = 0.02
+_PROCESS_RESTART_TIMEOUT_S = 5.0  # timeout for the replacement process to exist
+_FIRST_HEARTBEAT_TIMEOUT_S = 20.0  # timeout for its first heartbeat
 # fraction killed before their first heartbeat; the rest make progress
-FRACTION_KILLED_BEFORE_HEARTBEAT = 0.2
-PROCESS_TABLE_ROW_STRUCT = struct.Struct(
+_FRACTION_KILLED_BEFORE_HEARTBEAT = 0.2
+_PROCESS_TABLE_ROW_STRUCT = struct.Struct(
     "<I4xQQ104x"
 )  # row of processes.table: pid, started_at, heartbeat
 
@@ -95,7 +95,7 @@ class ProcessKiller:
         """Kill processes of the given roles, `kills` times in total."""
         self._kills_left = kills
         self.poll_interval_s = (
-            POLL_INTERVAL_S if len(roles) == 1 else POLL_INTERVAL_FOR_SEVERAL_ROLES_S
+            POLL_INTERVAL_S if len(roles) == 1 else _POLL_INTERVAL_FOR_SEVERAL_ROLES_S
         )
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
 
@@ -119,12 +119,12 @@ class ProcessKiller:
             self.kill_count += 1
             on_kill(role)
             await self._await_replacement(role, victim, killed_at)
-            if self.rng.random() > FRACTION_KILLED_BEFORE_HEARTBEAT:
+            if self.rng.random() > _FRACTION_KILLED_BEFORE_HEARTBEAT:
                 await self._await_heartbeat(role, killed_at)
             pause_s = max(self.pause_between_kills_s, time.monotonic() - killed_at)
 
     async def _await_replacement(self, role: str, victim: int, killed_at: float) -> None:
-        while time.monotonic() < killed_at + PROCESS_RESTART_TIMEOUT_S:
+        while time.monotonic() < killed_at + _PROCESS_RESTART_TIMEOUT_S:
             pids = self._children_by_role().get(role, [])
             if victim not in pids and len(pids) == self.process_count_by_role[role]:
                 self.restart_times_ms_by_role[role].append(1e3 * (time.monotonic() - killed_at))
@@ -133,9 +133,9 @@ class ProcessKiller:
         self.unrestarted_process_count += 1
 
     async def _await_heartbeat(self, role: str, killed_at: float) -> None:
-        while time.monotonic() < killed_at + FIRST_HEARTBEAT_TIMEOUT_S:
+        while time.monotonic() < killed_at + _FIRST_HEARTBEAT_TIMEOUT_S:
             pids = set(self._children_by_role().get(role, []))
-            if len(pids) == self.process_count_by_role[role] and pids <= pids_with_heartbeat(
+            if len(pids) == self.process_count_by_role[role] and pids <= _pids_with_heartbeat(
                 self.server
             ):
                 self.kill_to_heartbeat_ms_by_role[role].append(1e3 * (time.monotonic() - killed_at))
@@ -151,16 +151,16 @@ class ProcessKiller:
         return self._cached_children
 
 
-def pids_with_heartbeat(server: Sipherd) -> set[int]:
+def _pids_with_heartbeat(server: Sipherd) -> set[int]:
     """Return the PIDs that have written a heartbeat to the shared process table.
 
     The table is read directly because the control process may be down.
     """
     with (server.runtime_dir / PROCESS_TABLE_FILE).open("rb") as file:
         file.seek(layout.HEADER_BYTES)
-        rows = file.read(64 * PROCESS_TABLE_ROW_STRUCT.size)
-    table_rows = PROCESS_TABLE_ROW_STRUCT.iter_unpack(
-        rows[: len(rows) // PROCESS_TABLE_ROW_STRUCT.size * PROCESS_TABLE_ROW_STRUCT.size]
+        rows = file.read(64 * _PROCESS_TABLE_ROW_STRUCT.size)
+    table_rows = _PROCESS_TABLE_ROW_STRUCT.iter_unpack(
+        rows[: len(rows) // _PROCESS_TABLE_ROW_STRUCT.size * _PROCESS_TABLE_ROW_STRUCT.size]
     )
     return {pid for pid, started_at, heartbeat in table_rows if pid and heartbeat != started_at}
 
@@ -168,10 +168,10 @@ def pids_with_heartbeat(server: Sipherd) -> set[int]:
 # -- the run --------------------------------------------------------------------------------------
 
 
-MAX_WORKER_RESTART_P99_MS = 100.0
-MIN_KILLS_TO_CHECK_P99 = 100  # kills needed for a 99th percentile
+_MAX_WORKER_RESTART_P99_MS = 100.0
+_MIN_KILLS_TO_CHECK_P99 = 100  # kills needed for a 99th percentile
 WORKER_ROLE = "udp worker"
-KILLABLE_ROLES = (
+_KILLABLE_ROLES = (
     *(
         WORKER_ROLE,
         "storage",
@@ -185,11 +185,11 @@ KILLABLE_ROLES = (
 )
 OPTIONS_PROBE_COUNT = 12
 LOCATION_CAPACITY = 20_000
-DATABASE_FILE_NAME = "storm.db"
+_DATABASE_FILE_NAME = "storm.db"
 DIALOG_SETTINGS = (
     '[dialog]\nenabled = true\ncapacity = 20_000\ndelete_delay = 2\ncdr_file = "cdr.jsonl"\n'
 )
-ALL_PROCESS_ROLES_SETTINGS = """
+_ALL_PROCESS_ROLES_SETTINGS = """
 [registrar]
 retry_after = 1
 cseq_delay = 40  # whoever waits for a database that dies all the time may repeat for 32 s
@@ -201,7 +201,7 @@ enabled = {lookups}
 """
 
 
-class KillStormRun:
+class _KillStormRun:
     """One run of the test that kills random server processes under traffic, with its
     measurements.
     """
@@ -228,14 +228,14 @@ class KillStormRun:
         """
         self.calls_in_setup_when_killed += self.traffic.calls_in_setup_count
         if role == WORKER_ROLE:
-            self.traffic.spawn(self.measure_recovery_time(time.monotonic()))
+            self.traffic.spawn(self._measure_recovery_time(time.monotonic()))
         if self.killer.kill_count % 50 == 0:
             summary = (
                 f"{self.killer.kill_count} kills, {len(self.traffic.counters.failures)} failures"
             )
             print(summary, file=sys.stderr, flush=True)
 
-    async def measure_recovery_time(self, killed_at: float) -> None:
+    async def _measure_recovery_time(self, killed_at: float) -> None:
         """Send a series of OPTIONS pings right after a worker was killed at `killed_at`, and record
         how long it takes until the last response arrives.
         """
@@ -276,7 +276,7 @@ class KillStormRun:
         await self.traffic.finish()
 
 
-def latency_summary_ms(values: list[float]) -> dict[str, float]:
+def _latency_summary_ms(values: list[float]) -> dict[str, float]:
     """Return the median, 99th percentile and maximum in milliseconds."""
     ordered = sorted(values) or [0.0]
     return {
@@ -285,7 +285,7 @@ def latency_summary_ms(values: list[float]) -> dict[str, float]:
     }
 
 
-def make_servers(args: argparse.Namespace, directory: Path) -> tuple[Sipherd, ClusterNode | None]:
+def _make_servers(args: argparse.Namespace, directory: Path) -> tuple[Sipherd, ClusterNode | None]:
     """Create the server under test. Also create a cluster peer for it if that is needed to run all
     the kinds of process that the test kills.
     """
@@ -293,16 +293,18 @@ def make_servers(args: argparse.Namespace, directory: Path) -> tuple[Sipherd, Cl
         return Sipherd(directory, capacity=LOCATION_CAPACITY), None
     lookups = json.dumps("lookups" in args.roles)
     settings = (
-        ALL_PROCESS_ROLES_SETTINGS.format(database=directory / DATABASE_FILE_NAME, lookups=lookups)
+        _ALL_PROCESS_ROLES_SETTINGS.format(
+            database=directory / _DATABASE_FILE_NAME, lookups=lookups
+        )
         + DIALOG_SETTINGS
     )
-    create_tables(f"sqlite:///{directory / DATABASE_FILE_NAME}")
+    create_tables(f"sqlite:///{directory / _DATABASE_FILE_NAME}")
     return make_cluster_pair(
         directory, LOCATION_CAPACITY, (settings, DIALOG_SETTINGS), ("location", "dialogs")
     )
 
 
-def read_database_contacts(file: Path) -> dict[str, set[str]]:
+def _read_database_contacts(file: Path) -> dict[str, set[str]]:
     """Return each user's contacts from the database's `location` table."""
     contacts: dict[str, set[str]] = {}
     with closing(sqlite3.connect(file)) as database:
@@ -311,8 +313,8 @@ def read_database_contacts(file: Path) -> dict[str, set[str]]:
     return contacts
 
 
-def audit_bindings_cdrs_dialogs(
-    storm: KillStormRun, directory: Path, peer_node: ClusterNode | None
+def _audit_bindings_cdrs_dialogs(
+    storm: _KillStormRun, directory: Path, peer_node: ClusterNode | None
 ) -> dict[str, Any]:
     """Check the bindings in every store, the CDRs and the leftover dialogs."""
     traffic, server = storm.traffic, storm.server
@@ -320,15 +322,15 @@ def audit_bindings_cdrs_dialogs(
     if peer_node is None:
         return audit
     audit["in_database"] = compare_bindings(
-        traffic, read_database_contacts(directory / DATABASE_FILE_NAME)
+        traffic, _read_database_contacts(directory / _DATABASE_FILE_NAME)
     )
     assert isinstance(server, ClusterNode)
     audit["nodes_equal"] = wait_until(lambda: are_in_sync(server, peer_node), 30)
     audit["on_other_node"] = compare_bindings(traffic, read_contacts_by_user(peer_node))
     wait_until(
-        lambda: len(read_cdr_call_ids(server, traffic)) >= len(traffic.ended_call_ids), 30, 0.5
+        lambda: len(_read_cdr_call_ids(server, traffic)) >= len(traffic.ended_call_ids), 30, 0.5
     )
-    cdr_counts = Counter(read_cdr_call_ids(server, traffic))
+    cdr_counts = Counter(_read_cdr_call_ids(server, traffic))
     audit["calls_ended"] = len(traffic.ended_call_ids)
     audit["wrong_records"] = [call for call in traffic.ended_call_ids if cdr_counts[call] != 1][:20]
     wait_until(lambda: not server.ctl("dlg_list")["count"], 30, 0.5)
@@ -336,13 +338,13 @@ def audit_bindings_cdrs_dialogs(
     return audit
 
 
-def read_cdr_call_ids(server: Sipherd, traffic: BackgroundTraffic) -> list[str]:
+def _read_cdr_call_ids(server: Sipherd, traffic: BackgroundTraffic) -> list[str]:
     """Return the Call-ID of each CDR for the test's calls, including duplicates."""
     call_ids = set(traffic.ended_call_ids)
     return [row["call_id"] for row in read_cdrs(server.directory) if row["call_id"] in call_ids]
 
 
-def is_audit_clean(accounting: dict[str, Any]) -> bool:
+def _is_audit_clean(accounting: dict[str, Any]) -> bool:
     """Return True if no binding, CDR or dialog is missing or left over."""
     stores = [
         accounting[name]
@@ -356,23 +358,23 @@ def is_audit_clean(accounting: dict[str, Any]) -> bool:
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server, peer = make_servers(args, directory)
+    server, peer = _make_servers(args, directory)
     started_at = time.monotonic()
     with ExitStack() as stack:
         for node in filter(None, (server, peer)):
             stack.enter_context(node)
-        storm = KillStormRun(server, args)
+        storm = _KillStormRun(server, args)
         before = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
         asyncio.run(storm.run())
         after = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
-        audit = audit_bindings_cdrs_dialogs(storm, directory, peer)
+        audit = _audit_bindings_cdrs_dialogs(storm, directory, peer)
         table_check = server.run_table_check()
         is_alive = (
             processes.is_process_alive(server.pid)
             and len(server.worker_pids()) == server.udp_worker_count
         )
     restart_ms = {
-        role: latency_summary_ms(values)
+        role: _latency_summary_ms(values)
         for role, values in storm.killer.restart_times_ms_by_role.items()
     }
     report = {
@@ -384,10 +386,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "seconds": round(time.monotonic() - started_at, 1),
         "replaced": restart_ms,
         "up": {
-            role: latency_summary_ms(values)
+            role: _latency_summary_ms(values)
             for role, values in storm.killer.kill_to_heartbeat_ms_by_role.items()
         },
-        "serving": latency_summary_ms(storm.recovery_times_ms),
+        "serving": _latency_summary_ms(storm.recovery_times_ms),
         "not_replaced": storm.killer.unrestarted_process_count,
         "lost_probes": storm.lost_options_probe_count,
         **audit,
@@ -399,24 +401,24 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "table_clean": table_check.returncode == 0,
         "alive": is_alive,
     }
-    is_timed = peer is None and args.kills >= MIN_KILLS_TO_CHECK_P99
+    is_timed = peer is None and args.kills >= _MIN_KILLS_TO_CHECK_P99
     passed = (
         is_alive
         and table_check.returncode == 0
         and not storm.traffic.counters.failures
         and not storm.traffic.counters.merged_request_count
         and not storm.killer.unrestarted_process_count
-        and is_audit_clean(audit)
-        and (not is_timed or restart_ms[WORKER_ROLE]["p99_ms"] <= MAX_WORKER_RESTART_P99_MS)
+        and _is_audit_clean(audit)
+        and (not is_timed or restart_ms[WORKER_ROLE]["p99_ms"] <= _MAX_WORKER_RESTART_P99_MS)
     )
     return report, passed
 
 
-def parse_roles_option(text: str) -> list[str]:
+def _parse_roles_option(text: str) -> list[str]:
     """Parse the `--roles` option."""
-    roles = list(KILLABLE_ROLES) if text == "all" else text.split(",")
-    if unknown := set(roles) - set(KILLABLE_ROLES):
-        raise argparse.ArgumentTypeError(f"{unknown} is none of {KILLABLE_ROLES}")
+    roles = list(_KILLABLE_ROLES) if text == "all" else text.split(",")
+    if unknown := set(roles) - set(_KILLABLE_ROLES):
+        raise argparse.ArgumentTypeError(f"{unknown} is none of {_KILLABLE_ROLES}")
     if text == "all" and find_spec("aiohttp") is None:
         roles.remove("lookups")  # requires aiohttp
     return roles
@@ -434,7 +436,7 @@ if __name__ == "__main__":
     )
     parser.add_argument(
         "--roles",
-        type=parse_roles_option,
+        type=_parse_roles_option,
         default=[WORKER_ROLE],
         help="all, or a list of role names",
     )

@@ -42,10 +42,10 @@ from loadtests.phones.mutations import (
 from loadtests.results.command import build_option_parser
 
 MESSAGES_PER_BATCH = 50  # fewer than the smallest receive buffer holds
-WAIT_FOR_ALL_SIP_TIMERS_S = 190.0  # longer than any timer runs (Timer C: 181 s)
-MAX_LEAK_BYTES_PER_MILLION_MESSAGES = 1_000_000
+_WAIT_FOR_ALL_SIP_TIMERS_S = 190.0  # longer than any timer runs (Timer C: 181 s)
+_MAX_LEAK_BYTES_PER_MILLION_MESSAGES = 1_000_000
 # messages; at 200,000, first use of pages still adds 3 to 8 MB per million
-MIN_MESSAGES_FOR_LEAK_CHECK = 1_000_000
+_MIN_MESSAGES_FOR_LEAK_CHECK = 1_000_000
 
 
 class FuzzMessageSender:
@@ -100,7 +100,7 @@ class FuzzMessageSender:
                 self.sent_count += 1
             sent += 1
 
-    def drain_responses(self) -> list[bytes]:
+    def _drain_responses(self) -> list[bytes]:
         """Return all pending responses, and reject the calls that have reached the callee."""
         responses = []
         with suppress(BlockingIOError, ConnectionRefusedError):
@@ -108,11 +108,11 @@ class FuzzMessageSender:
                 responses.append(self.sock.recv(65_535))
         with suppress(BlockingIOError, ConnectionRefusedError):
             while True:
-                self.respond_as_callee(self.callee.recv(65_535))
+                self._respond_as_callee(self.callee.recv(65_535))
         self.received_count += len(responses)
         return responses
 
-    def respond_as_callee(self, data: bytes) -> None:
+    def _respond_as_callee(self, data: bytes) -> None:
         """Respond to a request that the server has forwarded, even a malformed one: 486 for an
         INVITE, nothing for an ACK, and otherwise 200. Via, From, To, Call-ID and CSeq are copied
         from the request.
@@ -143,7 +143,7 @@ class FuzzMessageSender:
                 for _, text in names:
                     with suppress(BlockingIOError, ConnectionRefusedError):
                         self.sock.send(text)
-            for response in self.drain_responses():
+            for response in self._drain_responses():
                 if response.startswith(b"SIP/2.0 200"):
                     names = [pair for pair in names if pair[0] not in response]
             time.sleep(0.0002)
@@ -166,7 +166,7 @@ class FuzzMessageSender:
                 self.register_callee()
 
 
-def anonymous_memory_bytes(server: Sipherd) -> int:
+def _anonymous_memory_bytes(server: Sipherd) -> int:
     """Return the anonymous memory of all the server's processes."""
     return sum(
         processes.private_memory_bytes(pid) for pid in processes.process_tree_pids(server.pid)
@@ -187,11 +187,11 @@ def run(
         sender.run(warmup_count)
         if args.rest:
             time.sleep(args.rest)
-        memory_before = anonymous_memory_bytes(server)
+        memory_before = _anonymous_memory_bytes(server)
         sender.run(args.count - warmup_count)
         if args.rest:
             time.sleep(args.rest)
-        memory_after = anonymous_memory_bytes(server)
+        memory_after = _anonymous_memory_bytes(server)
         sender.wait_until_batch_read()
         exited = [pid for pid in pids if not processes.is_process_alive(pid)]
         sender.sock.close()
@@ -214,8 +214,8 @@ def run(
         "slope_per_million": round(slope),
     }
     passed = not (exited or sender.unanswered_ping_count or report["tracebacks"])
-    checks_leak = args.rest and args.count >= MIN_MESSAGES_FOR_LEAK_CHECK
-    return report, passed and (not checks_leak or slope < MAX_LEAK_BYTES_PER_MILLION_MESSAGES)
+    checks_leak = args.rest and args.count >= _MIN_MESSAGES_FOR_LEAK_CHECK
+    return report, passed and (not checks_leak or slope < _MAX_LEAK_BYTES_PER_MILLION_MESSAGES)
 
 
 def main() -> int:
@@ -223,7 +223,7 @@ def main() -> int:
     parser.add_argument(
         "--rest",
         type=float,
-        default=WAIT_FOR_ALL_SIP_TIMERS_S,
+        default=_WAIT_FOR_ALL_SIP_TIMERS_S,
         help="idle seconds before memory is read; 0: skip the leak check",
     )
     args = parser.parse_args()

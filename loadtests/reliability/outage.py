@@ -37,12 +37,12 @@ from loadtests.phones.load_generator import run_load_generator
 from loadtests.reliability.guessing import PasswordGuesser
 from loadtests.results.command import build_option_parser
 
-REGISTERS_PER_S, CALLS_PER_S = 200, 30
-MIN_LATENCY_MEASUREMENT_S = 1.0
+_REGISTERS_PER_S, _CALLS_PER_S = 200, 30
+_MIN_LATENCY_MEASUREMENT_S = 1.0
 # allowed ratio of the p99 during an outage to the p99 before it
-MAX_P99_LATENCY_INCREASE_FACTOR = 3.0
-LATENCY_TOLERANCE_MS = 20.0  # allowance for other load on the machine
-BACKLOG_DRAIN_TIMEOUT_S = 60.0
+_MAX_P99_LATENCY_INCREASE_FACTOR = 3.0
+_LATENCY_TOLERANCE_MS = 20.0  # allowance for other load on the machine
+_BACKLOG_DRAIN_TIMEOUT_S = 60.0
 POLICY = """
 from proxy.api.request import Request
 
@@ -74,9 +74,9 @@ wait_seconds = 1.0
 enabled = true
 algorithms = ["SHA-256"]
 """
-DATABASE_DISK_SIZE_MIB = 220
+_DATABASE_DISK_SIZE_MIB = 220
 # Rows that fill the tables' existing pages and are not valid bindings or dialogs.
-SQL_TO_FILL_DATABASE_DISK = (
+_SQL_TO_FILL_DATABASE_DISK = (
     "INSERT INTO location (contact, expires) VALUES ('x', 1);",
     "INSERT INTO dialog (dlg_id, callid, from_uri, from_tag, to_uri, to_tag, caller_cseq, "
     "callee_cseq, caller_ping_cseq, callee_ping_cseq, caller_sock, callee_sock, state, start_time, "
@@ -104,11 +104,11 @@ class OutageRun:
 
     def measure_traffic_latency(self, name: str, seconds: float) -> dict[str, Any]:
         """Register and then call as known users for `seconds`, and return the latencies."""
-        phase_s = max(MIN_LATENCY_MEASUREMENT_S, seconds / 2)
+        phase_s = max(_MIN_LATENCY_MEASUREMENT_S, seconds / 2)
         result: dict[str, Any] = {"seconds": seconds}
         for mode, rate, load_options in (
-            ("refresh", REGISTERS_PER_S, ("-a", PASSWORD)),
-            ("call", CALLS_PER_S, ("-a", PASSWORD)),
+            ("refresh", _REGISTERS_PER_S, ("-a", PASSWORD)),
+            ("call", _CALLS_PER_S, ("-a", PASSWORD)),
         ):
             options = ("-u", self.user_count, "-d", phase_s, "-r", rate, *load_options)
             report = run_load_generator(
@@ -147,13 +147,13 @@ class OutageRun:
         for mode in ("refresh", "call"):
             baseline_ms, p99_ms = baseline[mode]["p99_ms"], during[mode]["p99_ms"]
             if p99_ms > max(
-                MAX_P99_LATENCY_INCREASE_FACTOR * baseline_ms, baseline_ms + LATENCY_TOLERANCE_MS
+                _MAX_P99_LATENCY_INCREASE_FACTOR * baseline_ms, baseline_ms + _LATENCY_TOLERANCE_MS
             ):
                 self.failures.append(
                     f"{name}: {mode}: p99 {baseline_ms} ms before, {p99_ms} ms during"
                 )
 
-    def primary_database_status(self) -> dict[str, Any]:
+    def _primary_database_status(self) -> dict[str, Any]:
         """Return what the `db_status` command reports about the first configured database."""
         row: dict[str, Any] = self.server.ctl("db_status")["databases"][0]
         return row
@@ -162,13 +162,13 @@ class OutageRun:
         """Wait until the server has written its queued changes to the database; return False on
         timeout.
         """
-        return wait_until(self.is_primary_database_up_to_date, BACKLOG_DRAIN_TIMEOUT_S, 0.2)
+        return wait_until(self.is_primary_database_up_to_date, _BACKLOG_DRAIN_TIMEOUT_S, 0.2)
 
     def is_primary_database_up_to_date(self) -> bool:
         """Return True if the server is using its first configured database and has no changes left
         to write to it.
         """
-        row = self.primary_database_status()
+        row = self._primary_database_status()
         return bool(row["in_use"] and row["current"])
 
     def check_unknown_user(self, name: str) -> None:
@@ -177,7 +177,7 @@ class OutageRun:
         user = f"stranger{self.unknown_user_count}"
         with PasswordGuesser((self.server.host, self.server.port), user) as guesser:
             status = guesser.guess(PASSWORD, 0)
-        if status != 503 and self.primary_database_status()["state"] == "down":
+        if status != 503 and self._primary_database_status()["state"] == "down":
             self.failures.append(f"{name}: an unknown user got {status}")
 
     def check_database_matches_server(self) -> None:
@@ -217,17 +217,17 @@ def run_server_and_check(run: OutageRun) -> Iterator[None]:
             run.failures.append("a worker was restarted")
 
 
-def fill_database_disk(database: MariaDb) -> None:
+def _fill_database_disk(database: MariaDb) -> None:
     """Fill the database's disk and then the free space in its tables."""
     fill_disk(database.directory)
-    for row in SQL_TO_FILL_DATABASE_DISK:
+    for row in _SQL_TO_FILL_DATABASE_DISK:
         with suppress(subprocess.CalledProcessError):  # the client fails once the table is full
             while True:
                 database.execute_sql(row * 50, "sipherd")
 
 
-def free_database_disk(database: MariaDb) -> None:
-    """Undo `fill_database_disk`: free the disk space, and delete the dummy rows that filled the
+def _free_database_disk(database: MariaDb) -> None:
+    """Undo `_fill_database_disk`: free the disk space, and delete the dummy rows that filled the
     tables.
     """
     release_filled_disk_space(database.directory)
@@ -235,7 +235,7 @@ def free_database_disk(database: MariaDb) -> None:
     database.execute_sql("DELETE FROM location WHERE contact = 'x'", "sipherd")
 
 
-def run_outages(run: OutageRun, args: argparse.Namespace) -> None:
+def _run_outages(run: OutageRun, args: argparse.Namespace) -> None:
     """Run each kind of database outage in turn."""
     database = run.database
 
@@ -253,35 +253,35 @@ def run_outages(run: OutageRun, args: argparse.Namespace) -> None:
         run.run_outage(
             "full",
             args.other,
-            lambda: fill_database_disk(database),
-            lambda: free_database_disk(database),
+            lambda: _fill_database_disk(database),
+            lambda: _free_database_disk(database),
         )
 
 
-def measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
+def _measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
     """Run all outages and the failover; return the results and the failures."""
     from workers.storage.setup import create_tables
 
     with (
         run_subscriber_database(
-            args.users, disk_mib=DATABASE_DISK_SIZE_MIB, idle_timeout_s=args.idle
+            args.users, disk_mib=_DATABASE_DISK_SIZE_MIB, idle_timeout_s=args.idle
         ) as users,
         tempfile.TemporaryDirectory() as directory,
     ):
         run = OutageRun(Path(directory), users.mariadb_server, [users.url], args.users)
         with run_server_and_check(run):
-            run_outages(run, args)
+            _run_outages(run, args)
         spare_url = f"sqlite:///{directory}/spare.db"
         create_tables(spare_url)
         failover_run = OutageRun(
             Path(directory), users.mariadb_server, [users.url, spare_url], args.users
         )
         with run_server_and_check(failover_run):
-            check_database_failover(failover_run, users, args.other)
+            _check_database_failover(failover_run, users, args.other)
         return run.results | failover_run.results, run.failures + failover_run.failures
 
 
-def check_database_failover(run: OutageRun, users: SubscriberDatabase, seconds: float) -> None:
+def _check_database_failover(run: OutageRun, users: SubscriberDatabase, seconds: float) -> None:
     """Kill the first database, check that the second takes over, and restart the first."""
     database = users.mariadb_server
 
@@ -299,7 +299,7 @@ def main() -> int:
     parser = build_option_parser(__doc__, dead=120.0, hung=30.0, other=15.0, users=500, idle=0.0)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
-    results, failures = measure_all_outages(args)
+    results, failures = _measure_all_outages(args)
     text = json.dumps({"domain": DOMAIN, **results, "failures": failures}, indent=2)
     print(text)
     if args.json is not None:

@@ -42,9 +42,9 @@ from loadtests.nodes.servers import wait_for
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 
-CLIENT_PACKAGE: Final = "sipherd_client"
+_CLIENT_PACKAGE: Final = "sipherd_client"
 # JSON Schema cannot say "a valid SIP URI" or "distinct ids", so such requests may get 422.
-SCHEMATHESIS_SETTINGS: Final = """
+_SCHEMATHESIS_SETTINGS: Final = """
 [checks.positive_data_acceptance]
 expected-statuses = ["2xx", "404", "409", "412", "422"]
 [checks.negative_data_rejection]
@@ -64,9 +64,9 @@ class OpenApiGeneratedClient(ApiClient):
         if not segments:
             operation = f"change_{name}" if method == "PATCH" else f"list_{name}"
             model = resource.batch_model
-        package = importlib.import_module(CLIENT_PACKAGE)
-        models = importlib.import_module(f"{CLIENT_PACKAGE}.models")
-        module = importlib.import_module(f"{CLIENT_PACKAGE}.api.{name}.{operation}")
+        package = importlib.import_module(_CLIENT_PACKAGE)
+        models = importlib.import_module(f"{_CLIENT_PACKAGE}.models")
+        module = importlib.import_module(f"{_CLIENT_PACKAGE}.api.{name}.{operation}")
         body_arguments = (
             {} if body is None else {"body": getattr(models, model.__name__).from_dict(body)}
         )
@@ -104,7 +104,7 @@ def generate_client(api: ApiClient, directory: Path) -> None:
     (directory / "generator.json").write_text('{"post_hooks": []}')
     result = run_python_env_tool(
         *(directory, "openapi-python-client", "generate", "--path=openapi.json", "--meta=none"),
-        *(f"--output-path={CLIENT_PACKAGE}", "--config=generator.json", "--fail-on-warning"),
+        *(f"--output-path={_CLIENT_PACKAGE}", "--config=generator.json", "--fail-on-warning"),
     )
     assert result.returncode == 0, result.stdout + result.stderr
     sys.path.append(str(directory))
@@ -112,7 +112,7 @@ def generate_client(api: ApiClient, directory: Path) -> None:
 
 def run_schemathesis(api: ApiClient, directory: Path, args: argparse.Namespace) -> tuple[int, bool]:
     """Run schemathesis with all its checks; return the number of requests and whether it passed."""
-    (directory / "schemathesis.toml").write_text(SCHEMATHESIS_SETTINGS)
+    (directory / "schemathesis.toml").write_text(_SCHEMATHESIS_SETTINGS)
     result = run_python_env_tool(
         *(directory, "schemathesis", "run", f"http://127.0.0.1:{api.port}/api/v1/openapi.json"),
         *("--checks=all", f"--header=Authorization: Bearer {API_BEARER_TOKEN}", "--no-color"),
@@ -159,7 +159,7 @@ def check_database_kind(
         }
         for layout, urls in layouts.items():
             with run_two_node_cluster(directory / f"{kind}-{layout}", urls) as (api, nodes):
-                if not (directory / CLIENT_PACKAGE).exists():
+                if not (directory / _CLIENT_PACKAGE).exists():
                     generate_client(api, directory)
                 client = OpenApiGeneratedClient(api.port)
                 effects = ProvisioningEffectsCheck(

@@ -45,31 +45,31 @@ from loadtests.results.samples import (
 )
 
 LOCATION_CAPACITY = 20_000
-ROUTING_SECTION_TOML = '[routing]\nscript = "policy.py"\n'
-BROKEN_SETTINGS = (  # (old text, new text)
+_ROUTING_SECTION_TOML = '[routing]\nscript = "policy.py"\n'
+_BROKEN_SETTINGS = (  # (old text, new text)
     ("[node]", "this is no TOML\n[node]"),
     ("[workers]", "[registrar]\nnonsense = 1\n[workers]"),
     ("[workers]", "[registrar]\nmin_expires = 7000\nmax_expires = 60\n[workers]"),
     ("policy.py", "nowhere.py"),
     (f"capacity = {LOCATION_CAPACITY}", "capacity = 77"),  # requires a restart
 )
-BROKEN_POLICIES = (
+_BROKEN_POLICIES = (
     "def on_request(",
     "1 / 0\n",
     "import os\nos._exit(3)\n",
     "import os\nos.kill(os.getpid(), 9)\n",
     "async def on_request(request):\n    pass\n\ndef self_test():\n    raise ValueError('no')\n",
 )
-BREAK_EVERY_NTH_RELOAD = 3  # every nth reload is broken
-RELOAD_COUNTER_NAMES = ("sipherd:reloads", "sipherd:reloads_refused")
+_BREAK_EVERY_NTH_RELOAD = 3  # every nth reload is broken
+_RELOAD_COUNTER_NAMES = ("sipherd:reloads", "sipherd:reloads_refused")
 RELOAD_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 0.01
 MAX_MEMORY_GROWTH_BYTES = 1 << 20
 MAX_OPEN_FILE_GROWTH = 5  # allowance for control commands in progress
-RESOURCE_SAMPLE_COUNT = 100
+_RESOURCE_SAMPLE_COUNT = 100
 
 
-class ReloadTestRun:
+class _ReloadTestRun:
     """One run of the reload test: a server under traffic, its configuration reloads and the
     measurements.
     """
@@ -83,8 +83,8 @@ class ReloadTestRun:
         self.background_traffic = BackgroundTraffic(server, profile, random.Random(args.seed))
         self.broken_config_variants = itertools.cycle(
             [
-                *((self.settings.replace(*pair), "") for pair in BROKEN_SETTINGS),
-                *(("", text) for text in BROKEN_POLICIES),
+                *((self.settings.replace(*pair), "") for pair in _BROKEN_SETTINGS),
+                *(("", text) for text in _BROKEN_POLICIES),
             ]
         )
         self.config_revision = 1
@@ -92,7 +92,7 @@ class ReloadTestRun:
         self.reload_durations_s: list[float] = []
         self.resource_samples: list[ResourceSample] = []
 
-    def write_config_files(self, reload_number: int, settings: str = "", policy: str = "") -> None:
+    def _write_config_files(self, reload_number: int, settings: str = "", policy: str = "") -> None:
         """Write the settings and the policy file for the next reload: slightly changed valid ones,
         unless a broken `settings` or `policy` text is given.
         """
@@ -103,14 +103,14 @@ class ReloadTestRun:
 
     async def reload(self, reload_number: int) -> None:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
-        is_broken = reload_number % BREAK_EVERY_NTH_RELOAD == BREAK_EVERY_NTH_RELOAD - 1
-        self.write_config_files(
+        is_broken = reload_number % _BREAK_EVERY_NTH_RELOAD == _BREAK_EVERY_NTH_RELOAD - 1
+        self._write_config_files(
             reload_number, *(next(self.broken_config_variants) if is_broken else ())
         )
-        before = self.reload_counts()
+        before = self._reload_counts()
         started_at = time.monotonic()
         os.kill(self.server.pid, signal.SIGHUP)
-        while (after := self.reload_counts()) == before:
+        while (after := self._reload_counts()) == before:
             if time.monotonic() > started_at + RELOAD_TIMEOUT_S:
                 self.problems.append(f"reload {reload_number}: neither applied nor rejected")
                 return
@@ -128,17 +128,17 @@ class ReloadTestRun:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def reload_counts(self) -> tuple[int, int]:
+    def _reload_counts(self) -> tuple[int, int]:
         """Return the numbers of applied and rejected reloads."""
-        values = read_statistics(self.server, *RELOAD_COUNTER_NAMES)
-        return values[RELOAD_COUNTER_NAMES[0]], values[RELOAD_COUNTER_NAMES[1]]
+        values = read_statistics(self.server, *_RELOAD_COUNTER_NAMES)
+        return values[_RELOAD_COUNTER_NAMES[0]], values[_RELOAD_COUNTER_NAMES[1]]
 
     async def run(self) -> None:
         """Run all reloads under load and let the traffic finish."""
         await self.background_traffic.open_sockets_and_register_callees()
         self.background_traffic.start()
         await asyncio.sleep(1.0)
-        sample_interval = max(1, self.args.times // RESOURCE_SAMPLE_COUNT)
+        sample_interval = max(1, self.args.times // _RESOURCE_SAMPLE_COUNT)
         for reload_number in range(self.args.times):
             await self.reload(reload_number)
             if reload_number % sample_interval == 0:
@@ -148,17 +148,17 @@ class ReloadTestRun:
                 print(summary, file=sys.stderr, flush=True)
             await asyncio.sleep(self.args.pause)
         # leave valid files, because `sipherd ctl` reads them too
-        self.write_config_files(self.args.times)
+        self._write_config_files(self.args.times)
         await self.background_traffic.finish()
 
 
-def measure_half_of_max_register_rate(server: Sipherd) -> float:
+def _measure_half_of_max_register_rate(server: Sipherd) -> float:
     """Measure the server's maximum rate of REGISTER refreshes, and return half of it."""
     result = run_load_generator(server, "refresh", "-u", 5_000, "-d", 2)
     return float(result["per_second"]) / 2
 
 
-def count_retransmissions(report: dict[str, Any]) -> int:
+def _count_retransmissions(report: dict[str, Any]) -> int:
     """Return the total number of retransmissions in a report."""
     return int(report["repetitions"] + report["background_resent"])
 
@@ -166,11 +166,11 @@ def count_retransmissions(report: dict[str, Any]) -> int:
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text((PROJECT_ROOT / "conf" / "routing.py").read_text())
-    server = Sipherd(directory, capacity=LOCATION_CAPACITY, settings=ROUTING_SECTION_TOML)
+    server = Sipherd(directory, capacity=LOCATION_CAPACITY, settings=_ROUTING_SECTION_TOML)
     started_at = time.monotonic()
     with server:
-        rate = args.rate or measure_half_of_max_register_rate(server)
-        reloads = ReloadTestRun(server, args, rate)
+        rate = args.rate or _measure_half_of_max_register_rate(server)
+        reloads = _ReloadTestRun(server, args, rate)
         asyncio.run(reloads.run())
         bindings = compare_bindings(reloads.background_traffic, read_contacts_by_user(server))
         restarts = read_statistics(server, "sipherd:restarts", "sipherd:receive_drops")
@@ -206,7 +206,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         and not reloads.problems
         and not reloads.background_traffic.counters.failures
         and not (bindings["missing"] or bindings["surplus"])
-        and count_retransmissions(report) <= args.repetitions
+        and _count_retransmissions(report) <= args.repetitions
         and not any(restarts.values())
         and max(growth.values(), default=0) < MAX_MEMORY_GROWTH_BYTES
         and max(fd_growth.values(), default=0) < MAX_OPEN_FILE_GROWTH

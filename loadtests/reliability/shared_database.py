@@ -39,7 +39,7 @@ from proxy.errors import SipherdError
 # -- A Redis primary and a replica that is promoted when the primary is killed --------------------
 
 
-class RedisPair:
+class _RedisPair:
     """A Redis primary and replica that act as one server. Promotion loses unreplicated writes."""
 
     def __init__(self, directory: Path) -> None:
@@ -83,20 +83,23 @@ class RedisPair:
 # -- the run --------------------------------------------------------------------------------------
 
 
-AnyDatabaseServer = MariaDb | RedisServer | RedisPair
-DATABASE_CLASS_BY_NAME: Final = {"mariadb": MariaDb, "redis": RedisServer, "redis-pair": RedisPair}
+AnyDatabaseServer = MariaDb | RedisServer | _RedisPair
+_DATABASE_CLASS_BY_NAME: Final = {
+    "mariadb": MariaDb,
+    "redis": RedisServer,
+    "redis-pair": _RedisPair,
+}
 STORAGE_MODES: Final = ("write-through", "write-back")
-STORAGE_SETTINGS_TOML: Final = """urls = {urls}
+_STORAGE_SETTINGS_TOML: Final = """urls = {urls}
 mode = "single-instance-sql-{mode}"
 interval_seconds = 0.3
 wait_seconds = 1.0
 """
-REGISTER_BATCHES_PER_FAULT_ROUND: Final = 4
+_REGISTER_BATCHES_PER_FAULT_ROUND: Final = 4
 RESPONSE_TIMEOUT_S: Final = 15.0  # response timeout; a running server always responds
 RECOVERY_TIMEOUT_S: Final = 240.0  # generous, because the machine may be busy
-DATABASE_CONSISTENCY_TIMEOUT_S: Final = (
-    10.0  # time for each server to learn of the other's removals
-)
+# time for each server to learn of the other's removals
+_DATABASE_CONSISTENCY_TIMEOUT_S: Final = 10.0
 
 
 class SharedDatabaseDeployment:
@@ -126,7 +129,7 @@ class SharedDatabaseDeployment:
                 )
             ]
             node = StorageNode(
-                path, STORAGE_SETTINGS_TOML.format(urls=json.dumps(proxy_urls), mode=mode)
+                path, _STORAGE_SETTINGS_TOML.format(urls=json.dumps(proxy_urls), mode=mode)
             )
             node.config_path.write_text(
                 node.config_path.read_text().replace("[node]", f"[node]\nid = {number}")
@@ -147,10 +150,10 @@ class SharedDatabaseDeployment:
         event = rng.choice(("cut", "mend", "storage", "server", "database"))
         self.fault_event_counts[event] += 1
         if event in {"cut", "mend"}:
-            self.set_database_link_cut(index, event == "cut")
+            self._set_database_link_cut(index, event == "cut")
         elif event == "server":
             node.kill() if self.server_pid(index) else node.start()
-        elif event == "storage" and self.server_pid(index) and (pid := database_writer_pid(node)):
+        elif event == "storage" and self.server_pid(index) and (pid := _database_writer_pid(node)):
             with suppress(ProcessLookupError):  # just killed, but still listed
                 os.kill(pid, signal.SIGKILL)
         elif event == "database" and self.database.is_up:
@@ -158,7 +161,7 @@ class SharedDatabaseDeployment:
         elif event == "database":
             self.database.start()
 
-    def set_database_link_cut(self, index: int, is_cut: bool) -> None:
+    def _set_database_link_cut(self, index: int, is_cut: bool) -> None:
         """Cut or restore a server's links to the database."""
         for proxy in self.database_tcp_proxies[index]:
             proxy.is_link_down = is_cut
@@ -169,11 +172,11 @@ class SharedDatabaseDeployment:
         """
         self.database.resume_or_restart()
         for index in range(2):
-            self.set_database_link_cut(index, False)
+            self._set_database_link_cut(index, False)
             if not self.server_pid(index):
                 self.nodes[index].start()
         for node in self.nodes:
-            wait_for(lambda node=node: try_flush_bindings_to_database(node), RECOVERY_TIMEOUT_S)
+            wait_for(lambda node=node: _try_flush_bindings_to_database(node), RECOVERY_TIMEOUT_S)
 
     def stored_cseq_by_user(self) -> dict[str, int]:
         """Return the CSeq of each user in the database."""
@@ -184,25 +187,25 @@ class SharedDatabaseDeployment:
         for node in self.nodes:
             node.cleanup()
         for index in range(2):
-            self.set_database_link_cut(index, False)
+            self._set_database_link_cut(index, False)
         self.exit_stack.close()
 
 
-def database_writer_pid(node: StorageNode) -> int:
+def _database_writer_pid(node: StorageNode) -> int:
     """Return the PID of a server's storage process, or 0 if there is none at the moment."""
     with suppress(AssertionError, SipherdError):
         return node.storage_pid()
     return 0
 
 
-def try_flush_bindings_to_database(node: StorageNode) -> bool:
+def _try_flush_bindings_to_database(node: StorageNode) -> bool:
     """Run `ul_flush` and return True if the server has written everything to its database."""
     with suppress(AssertionError, SipherdError):
         return bool(node.ctl("ul_flush") == "OK")
     return False
 
 
-def try_sync_bindings_from_database(node: StorageNode) -> bool:
+def _try_sync_bindings_from_database(node: StorageNode) -> bool:
     """Make a server synchronize its bindings with the database, using the control command
     `ul_sync`. Return False if the command fails or times out.
     """
@@ -217,7 +220,7 @@ def registered_users(node: StorageNode) -> set[str]:
     return {item["AOR"].partition("@")[0] for domain in domains for item in domain["AORs"]}
 
 
-class RegisteringPhones:
+class _RegisteringPhones:
     """Simulated phones that register and unregister at either of two servers. They record which
     REGISTERs were confirmed, for comparison with the database.
     """
@@ -239,12 +242,12 @@ class RegisteringPhones:
         rng = self.rng
         registers_by_user = {user: rng.random() < 0.6 for user in self.users if rng.random() < 0.5}
         server_by_user = {user: rng.randrange(2) for user in registers_by_user}
-        failed_users = self.send_registers(server_by_user, registers_by_user, rng.randrange(3))
-        self.send_registers(
+        failed_users = self._send_registers(server_by_user, registers_by_user, rng.randrange(3))
+        self._send_registers(
             {user: 1 - server_by_user[user] for user in failed_users}, registers_by_user, 0
         )
 
-    def send_registers(
+    def _send_registers(
         self, server_by_user: dict[str, int], registers_by_user: dict[str, bool], failures: int
     ) -> set[str]:
         """Send one REGISTER per user while injecting `failures` random faults, and return the users
@@ -311,19 +314,19 @@ class RegisteringPhones:
             phone.sock.close()
 
 
-def run_fault_round_and_verify(phones: RegisteringPhones) -> list[str]:
+def _run_fault_round_and_verify(phones: _RegisteringPhones) -> list[str]:
     """Send batches of REGISTERs while injecting faults, undo the faults, and return the
     inconsistencies in the database.
     """
     site = phones.deployment
-    for _ in range(REGISTER_BATCHES_PER_FAULT_ROUND):
+    for _ in range(_REGISTER_BATCHES_PER_FAULT_ROUND):
         phones.send_register_batch()
     site.undo_all_faults()
-    deadline = time.monotonic() + DATABASE_CONSISTENCY_TIMEOUT_S
+    deadline = time.monotonic() + _DATABASE_CONSISTENCY_TIMEOUT_S
     while (errors := phones.inconsistencies()) and time.monotonic() < deadline:
         time.sleep(0.1)
     for number, node in enumerate(site.nodes, 1):
-        wait_for(lambda node=node: try_sync_bindings_from_database(node), RECOVERY_TIMEOUT_S)
+        wait_for(lambda node=node: _try_sync_bindings_from_database(node), RECOVERY_TIMEOUT_S)
         differing_users = registered_users(node) ^ set(site.stored_cseq_by_user())
         errors += [
             f"server {number} and the rows differ: {user}" for user in sorted(differing_users)
@@ -339,11 +342,11 @@ def run(
     """
     rng = random.Random(seed)
     site = SharedDatabaseDeployment(directory, database, mode)
-    phones = RegisteringPhones(site, users, rng)
+    phones = _RegisteringPhones(site, users, rng)
     try:
         site.undo_all_faults()
         for round_number in range(1, rounds + 1):
-            if errors := run_fault_round_and_verify(phones):
+            if errors := _run_fault_round_and_verify(phones):
                 return [f"{mode}, round {round_number}: {item}" for item in errors]
         print(
             f"{mode}: {rounds} rounds, {dict(site.fault_event_counts)}, "
@@ -359,11 +362,11 @@ def main() -> int:
     """Run the test, print the failures and return the exit status."""
     parser = build_option_parser(__doc__, rounds=50, users=200, seed=1)
     parser.add_argument("--mode", choices=STORAGE_MODES, action="append")
-    parser.add_argument("--store", choices=DATABASE_CLASS_BY_NAME, default="mariadb")
+    parser.add_argument("--store", choices=_DATABASE_CLASS_BY_NAME, default="mariadb")
     parser.add_argument("--keep", action="store_true", help="keep logs and tables")
     args = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="sipherd-shared-"))
-    database = DATABASE_CLASS_BY_NAME[args.store](directory)
+    database = _DATABASE_CLASS_BY_NAME[args.store](directory)
     errors: list[str] = []
     try:
         database.start()

@@ -26,10 +26,10 @@ from typing import Final
 from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
-RANDOM_SEEDS_PER_PROCESS: Final = 100
+_RANDOM_SEEDS_PER_PROCESS: Final = 100
 
 
-def simulate_random_seeds(seeds: range) -> dict[str, int]:
+def _simulate_random_seeds(seeds: range) -> dict[str, int]:
     """Run the simulation for these seeds in a subprocess, print the failed checks, and return the
     summed counts.
     """
@@ -43,22 +43,22 @@ def simulate_random_seeds(seeds: range) -> dict[str, int]:
     return dict(json.loads(totals))
 
 
-def run_all_seeds(args: argparse.Namespace, _directory: Path) -> tuple[LoadTestJsonReport, bool]:
+def _run_all_seeds(args: argparse.Namespace, _directory: Path) -> tuple[LoadTestJsonReport, bool]:
     seeds = range(args.first, args.first + args.seeds)
     parts = [
-        seeds[start : start + RANDOM_SEEDS_PER_PROCESS]
-        for start in range(0, len(seeds), RANDOM_SEEDS_PER_PROCESS)
+        seeds[start : start + _RANDOM_SEEDS_PER_PROCESS]
+        for start in range(0, len(seeds), _RANDOM_SEEDS_PER_PROCESS)
     ]
     totals: Counter[str] = Counter()
     with ThreadPoolExecutor(args.jobs) as threads:
-        for counts in threads.map(simulate_random_seeds, parts):
+        for counts in threads.map(_simulate_random_seeds, parts):
             totals.update(counts)
     return dict(totals), not totals["failed_seeds"]
 
 
 def main() -> int:
     parser = build_option_parser(__doc__, first=0, seeds=5_000, jobs=os.cpu_count() or 1)
-    return run_and_report(run_all_seeds, parser.parse_args())
+    return run_and_report(_run_all_seeds, parser.parse_args())
 
 
 if __name__ == "__main__":

@@ -106,9 +106,9 @@ class CustomerPhone(Callee):
 # -- the run --------------------------------------------------------------------------------------
 
 
-SITE_VIRTUAL_IPS: Final = ("10.77.0.10", "10.77.0.20")  # virtual IPs of the sites
-NODES_BY_SITE: Final = ((1, 2), (3, 4))
-FAULT_FREE_BASELINE_S: Final = 5.0  # duration of the baseline measurement without faults
+_SITE_VIRTUAL_IPS: Final = ("10.77.0.10", "10.77.0.20")  # virtual IPs of the sites
+_NODES_BY_SITE: Final = ((1, 2), (3, 4))
+_FAULT_FREE_BASELINE_S: Final = 5.0  # duration of the baseline measurement without faults
 POLICY: Final = """
 from proxy.routing.request import Request
 
@@ -186,7 +186,7 @@ class TwoSiteDeployment:
                 [(user, DOMAIN, PASSWORD) for user in users],
             )
         self.hosts: dict[int, SimulatedHost] = {}
-        for site, numbers in enumerate(NODES_BY_SITE):
+        for site, numbers in enumerate(_NODES_BY_SITE):
             for node_number in numbers:
                 host = SimulatedHost(
                     network,
@@ -196,11 +196,11 @@ class TwoSiteDeployment:
                 )
                 self.hosts[node_number] = host
                 host.disk_dir.joinpath("sipherd.toml").write_text(
-                    build_node_config(site, node_number)
+                    _build_node_config(site, node_number)
                 )
                 host.disk_dir.joinpath("policy.py").write_text(POLICY.replace("LIMIT", str(limit)))
                 text = keepalived.build_keepalived_config(
-                    virtual_ip=SITE_VIRTUAL_IPS[site], router=site + 1
+                    virtual_ip=_SITE_VIRTUAL_IPS[site], router=site + 1
                 )
                 host.disk_dir.joinpath("keepalived.conf").write_text(text)
                 copy(path, host.disk_dir)
@@ -209,28 +209,28 @@ class TwoSiteDeployment:
         """Boot all hosts and wait until both sites are serving."""
         for host in self.hosts.values():
             host.start()
-        if not wait_until(self.are_serving, 240.0, 0.5):
+        if not wait_until(self._are_serving, 240.0, 0.5):
             health = {
-                node_number: self.run_sipherd_command(node_number, "health")
+                node_number: self._run_sipherd_command(node_number, "health")
                 for node_number in self.hosts
             }
             raise ServerFailed(f"the sites do not come up: {health}")
 
-    def are_serving(self) -> bool:
+    def _are_serving(self) -> bool:
         return all(
-            self.run_sipherd_command(node_number, "health") == "serving"
+            self._run_sipherd_command(node_number, "health") == "serving"
             for node_number in self.hosts
-        ) and all(self.virtual_ip_holder(site) for site in range(len(NODES_BY_SITE)))
+        ) and all(self.virtual_ip_holder(site) for site in range(len(_NODES_BY_SITE)))
 
     def virtual_ip_holder(self, site: int) -> int:
         """Return the node that holds a site's virtual IP, or 0 if none does."""
-        for node_number in NODES_BY_SITE[site]:
+        for node_number in _NODES_BY_SITE[site]:
             output = self.hosts[node_number].run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
-            if f" {SITE_VIRTUAL_IPS[site]}/" in output:
+            if f" {_SITE_VIRTUAL_IPS[site]}/" in output:
                 return node_number
         return 0
 
-    def run_sipherd_command(self, node_number: int, command: str, *arguments: str) -> str:
+    def _run_sipherd_command(self, node_number: int, command: str, *arguments: str) -> str:
         """Run a `sipherd` command on a node and return its output."""
         arguments = (
             str(sipherd_binary_path()),
@@ -244,7 +244,7 @@ class TwoSiteDeployment:
     def has_registered_users(self, node_number: int, phones: int) -> bool:
         """Return True if the number of registered users on a node equals `phones`."""
         statistics = json.loads(
-            self.run_sipherd_command(node_number, "ctl", "get_statistics", "registered_users")
+            self._run_sipherd_command(node_number, "ctl", "get_statistics", "registered_users")
         )
         return int(statistics["usrloc:registered_users"]) == phones
 
@@ -255,7 +255,7 @@ class TwoSiteDeployment:
         command = ("profile_get_size", "profile=customer", "value=acme")
         return [
             int(
-                json.loads(self.run_sipherd_command(node_number, "ctl", *command))["Profile"][
+                json.loads(self._run_sipherd_command(node_number, "ctl", *command))["Profile"][
                     "count"
                 ]
             )
@@ -276,7 +276,7 @@ class TwoSiteDeployment:
             host.cut_power()
 
 
-def build_node_config(site: int, node_number: int) -> str:
+def _build_node_config(site: int, node_number: int) -> str:
     """Return the configuration of a node."""
 
     def links(numbers: Iterator[int]) -> str:
@@ -287,15 +287,15 @@ def build_node_config(site: int, node_number: int) -> str:
         domain=DOMAIN,
         site=site + 1,
         own=node_static_address(node_number),
-        virtual=SITE_VIRTUAL_IPS[site],
-        first=SITE_VIRTUAL_IPS[0],
-        second=SITE_VIRTUAL_IPS[1],
-        partner=links(item for item in NODES_BY_SITE[site] if item != node_number),
-        others=links(item for pair in NODES_BY_SITE for item in pair if item != node_number),
+        virtual=_SITE_VIRTUAL_IPS[site],
+        first=_SITE_VIRTUAL_IPS[0],
+        second=_SITE_VIRTUAL_IPS[1],
+        partner=links(item for item in _NODES_BY_SITE[site] if item != node_number),
+        others=links(item for pair in _NODES_BY_SITE for item in pair if item != node_number),
     )
 
 
-class SiteMonitor:
+class _SiteMonitor:
     """Monitors the second site with continuous OPTIONS pings and calls."""
 
     def __init__(self, phones: list[CustomerPhone]) -> None:
@@ -323,14 +323,14 @@ class SiteMonitor:
 
     async def keep_pinging(self, phone_socket: SharedPhoneSocket) -> None:
         """Send 20 OPTIONS pings per second and record the longest gap between responses."""
-        phone_socket.default_handler = self.on_ping_response
+        phone_socket.default_handler = self._on_ping_response
         self.last_response_at = time.monotonic()
         for number in range(1_000_000):
             phone_socket.send_options_ping(f"p{number}")
             await asyncio.sleep(0.05)
             self.longest_gap_s = max(self.longest_gap_s, time.monotonic() - self.last_response_at)
 
-    def on_ping_response(self, _: object) -> None:
+    def _on_ping_response(self, _: object) -> None:
         self.last_response_at = time.monotonic()
 
     async def keep_calling(self) -> None:
@@ -345,7 +345,7 @@ class SiteMonitor:
             await asyncio.sleep(0.05)
 
 
-async def call_across_sites(
+async def _call_across_sites(
     sites: TwoSiteDeployment, phones: list[CustomerPhone]
 ) -> dict[str, Any]:
     """Make as many concurrent calls within and between the two sites as the customer's limit
@@ -383,7 +383,7 @@ async def call_across_sites(
     }
 
 
-async def power_off_first_site(
+async def _power_off_first_site(
     sites: TwoSiteDeployment, phones: list[CustomerPhone], args: argparse.Namespace
 ) -> dict[str, Any]:
     """Power off the servers of the first site one after the other, and return the effects on the
@@ -394,26 +394,26 @@ async def power_off_first_site(
         asyncio.ensure_future(phone.stay_registered(args.interval)) for phone in phones
     ]
     caller, *customer_phones = second_site_phones
-    monitor = SiteMonitor(customer_phones)
-    phone_socket = await SharedPhoneSocket.open((SITE_VIRTUAL_IPS[1], 5060), BEHIND_NAT_PHONE_IP)
+    monitor = _SiteMonitor(customer_phones)
+    phone_socket = await SharedPhoneSocket.open((_SITE_VIRTUAL_IPS[1], 5060), BEHIND_NAT_PHONE_IP)
     refresh_tasks += [
         asyncio.ensure_future(monitor.keep_pinging(phone_socket)),
         asyncio.ensure_future(monitor.keep_calling()),
     ]
     holder = await asyncio.to_thread(sites.virtual_ip_holder, 0)
-    await asyncio.sleep(FAULT_FREE_BASELINE_S)
+    await asyncio.sleep(_FAULT_FREE_BASELINE_S)
     report = {"other_site_before": monitor.results()}
     monitor.reset_measurements()
-    for scope, node_number in (("server", holder), ("site", sum(NODES_BY_SITE[0]) - holder)):
+    for scope, node_number in (("server", holder), ("site", sum(_NODES_BY_SITE[0]) - holder)):
         await asyncio.to_thread(sites.hosts[node_number].cut_power)
         started_at = time.monotonic()
         status, call = await caller.call(first_site_phones[0].user)
-        report[f"{scope}_lost"] = {"call_to_it": status, "after_s": seconds_since(started_at)}
+        report[f"{scope}_lost"] = {"call_to_it": status, "after_s": _seconds_since(started_at)}
         if status == 200:
             await call.send_request("BYE")
         while any(phone.registered_at < started_at for phone in first_site_phones):
             await asyncio.sleep(0.05)
-        report[f"{scope}_lost"]["registered_again_s"] = seconds_since(started_at)
+        report[f"{scope}_lost"]["registered_again_s"] = _seconds_since(started_at)
         call_results = [await caller.call(phone.user) for phone in first_site_phones]
         report[f"{scope}_lost"]["reached"] = [status for status, _ in call_results].count(200)
         await asyncio.gather(
@@ -426,7 +426,7 @@ async def power_off_first_site(
     return {**report, "other_site": monitor.results()}
 
 
-def seconds_since(started_at: float) -> float:
+def _seconds_since(started_at: float) -> float:
     """Return the seconds elapsed since `started_at`, rounded."""
     return round(time.monotonic() - started_at, 2)
 
@@ -435,7 +435,7 @@ async def run_phases(
     sites: TwoSiteDeployment, users: list[str], args: argparse.Namespace
 ) -> dict[str, Any]:
     """Register the phones, run the calls and the outages, and return the results."""
-    site_addresses = [(address, 5060) for address in SITE_VIRTUAL_IPS]
+    site_addresses = [(address, 5060) for address in _SITE_VIRTUAL_IPS]
     phones = []
     for number, user in enumerate(users):
         home_site = number % 2
@@ -455,8 +455,8 @@ async def run_phases(
         raise ServerFailed("not every node has all registrations")
     try:
         return {
-            **await call_across_sites(sites, phones),
-            **await power_off_first_site(sites, phones, args),
+            **await _call_across_sites(sites, phones),
+            **await _power_off_first_site(sites, phones, args),
         }
     finally:
         for phone in phones:

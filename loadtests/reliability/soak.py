@@ -54,19 +54,19 @@ enabled = true
 capacity = 50_000
 cdr_file = "cdr.jsonl"
 """
-LABEL_BY_METRIC = {
+_LABEL_BY_METRIC = {
     "usrloc:registered_users": "phones",
     "dialog:active_dialogs": "calls",
     "tm:inuse_transactions": "transactions",
 }
-UNREFRESHED_BINDING_EXPIRES_S = 10
-UNREFRESHED_BINDINGS_PER_S = 5.0
-MAX_LEAK_BYTES_PER_HOUR = 2 * MEGABYTE  # per process, from the fitted line
-MAX_RESOURCE_GROWTH_FRACTION = 0.2  # fraction of the average in use
-HOUR_S = 3_600.0
+_UNREFRESHED_BINDING_EXPIRES_S = 10
+_UNREFRESHED_BINDINGS_PER_S = 5.0
+_MAX_LEAK_BYTES_PER_HOUR = 2 * MEGABYTE  # per process, from the fitted line
+_MAX_RESOURCE_GROWTH_FRACTION = 0.2  # fraction of the average in use
+_HOUR_S = 3_600.0
 
 
-class SoakTestRun:
+class _SoakTestRun:
     """One run of the soak test: long-running mixed traffic, and samples of the server's resource
     usage.
     """
@@ -100,7 +100,7 @@ class SoakTestRun:
         )
         while (elapsed_s := time.monotonic() - started_at) < 60 * self.args.minutes:
             self.resource_samples.append(
-                take_sample(self.server, elapsed_s, tuple(LABEL_BY_METRIC))
+                take_sample(self.server, elapsed_s, tuple(_LABEL_BY_METRIC))
             )
             self.cpu_seconds.append(processes.tree_cpu_seconds(self.server.pid))
             self._print_progress(elapsed_s)
@@ -111,7 +111,7 @@ class SoakTestRun:
         last = self.resource_samples[-1]
         memory = sum(last.memory_by_process.values()) / MEGABYTE
         summary = ", ".join(
-            f"{last.metrics.get(name, 0)} {word}" for name, word in LABEL_BY_METRIC.items()
+            f"{last.metrics.get(name, 0)} {word}" for name, word in _LABEL_BY_METRIC.items()
         )
         failures = len(self.traffic.counters.failures)
         line = f"{elapsed_s:6.0f} s: {memory:.1f} MB, {summary}, {failures} failures"
@@ -121,7 +121,7 @@ class SoakTestRun:
         """Keep registering new phones with a short expiry that never refresh."""
         traffic = self.traffic
         while not traffic.is_stopping:
-            await asyncio.sleep(1 / UNREFRESHED_BINDINGS_PER_S)
+            await asyncio.sleep(1 / _UNREFRESHED_BINDINGS_PER_S)
             self.unrefreshed_binding_count += 1
             phone_socket = traffic.phone_sockets[
                 self.unrefreshed_binding_count % SOCKETS_PER_PHONE_ROLE
@@ -129,7 +129,7 @@ class SoakTestRun:
             phone = Registrant(
                 f"ghost{self.unrefreshed_binding_count}", phone_socket, traffic.counters
             )
-            traffic.spawn(phone.register(UNREFRESHED_BINDING_EXPIRES_S))
+            traffic.spawn(phone.register(_UNREFRESHED_BINDING_EXPIRES_S))
 
     async def _send_mutated_messages(self) -> None:
         """Send 50 mutated messages per second, each batch followed by valid requests."""
@@ -139,13 +139,13 @@ class SoakTestRun:
             await asyncio.sleep(1.0)
 
 
-def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
+def _check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     """Return how much memory, open files and other metrics grew in the second half of the run, and
     whether that growth is acceptable.
     """
     second_half = samples[len(samples) // 2 :]
     hours = (
-        max(1.0 / 60, (second_half[-1].elapsed_s - second_half[0].elapsed_s) / HOUR_S)
+        max(1.0 / 60, (second_half[-1].elapsed_s - second_half[0].elapsed_s) / _HOUR_S)
         if second_half
         else 1.0
     )
@@ -154,13 +154,13 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     metric_growth = growth_in_second_half_of_run(samples, lambda item: item.metrics)
     averages = {
         name: sum(item.metrics.get(name, 0) for item in second_half) / max(1, len(second_half))
-        for name in LABEL_BY_METRIC
+        for name in _LABEL_BY_METRIC
     }
     is_flat = {
-        "memory": max(memory.values(), default=0) < max(MEGABYTE, MAX_LEAK_BYTES_PER_HOUR * hours),
+        "memory": max(memory.values(), default=0) < max(MEGABYTE, _MAX_LEAK_BYTES_PER_HOUR * hours),
         "descriptors": max(fd_growth.values(), default=0) < 1,
         "in_use": all(
-            growth <= MAX_RESOURCE_GROWTH_FRACTION * averages[name] + 20
+            growth <= _MAX_RESOURCE_GROWTH_FRACTION * averages[name] + 20
             for name, growth in metric_growth.items()
         ),
     }
@@ -179,7 +179,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     is_isolated = enter_private_network()
     server = Sipherd(directory, capacity=20_000, settings=SERVER_SETTINGS_TOML)
     with server:
-        soak = SoakTestRun(server, args, is_isolated)
+        soak = _SoakTestRun(server, args, is_isolated)
         asyncio.run(soak.run())
         bindings = compare_bindings(soak.traffic, read_contacts_by_user(server))
         statistics = server.statistics("sipherd:restarts", "sipherd:receive_drops")
@@ -189,7 +189,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
             and len(server.worker_pids()) == server.udp_worker_count
         )
         tracebacks = server.count_tracebacks()
-    growth, is_flat = check_growth(soak.resource_samples)
+    growth, is_flat = _check_growth(soak.resource_samples)
     report = {
         "date": datetime.now(UTC).date().isoformat(),
         "minutes": args.minutes,
@@ -210,7 +210,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
             soak.resource_samples,
             args.picture,
             f"{args.minutes:g} minutes",
-            build_cpu_usage_panel(soak),
+            _build_cpu_usage_panel(soak),
         )
     passed = (
         (is_flat or args.minutes < args.judge_from)
@@ -225,7 +225,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     return report, passed
 
 
-def build_cpu_usage_panel(soak: SoakTestRun) -> ChartPanel:
+def _build_cpu_usage_panel(soak: _SoakTestRun) -> ChartPanel:
     """Return a chart panel of the CPU usage between consecutive samples."""
     samples, cpu_s = soak.resource_samples, soak.cpu_seconds
     spans = list(zip(samples, samples[1:], cpu_s, cpu_s[1:], strict=False))
@@ -235,14 +235,14 @@ def build_cpu_usage_panel(soak: SoakTestRun) -> ChartPanel:
     return ChartPanel("processors", {"": cpu_percent}, [late.elapsed_s for _, late, _, _ in spans])
 
 
-def print_resource_growth_table(soak: dict[str, Any]) -> None:
+def _print_resource_growth_table(soak: dict[str, Any]) -> None:
     """Print the growth per process and per metric as a table."""
     print(f"{soak['minutes']:g} minutes, {soak['date']}")
     print(f"{'process':24} {'grew in the second half, kB':>28} {'descriptors':>12}")
     for name, growth in sorted(soak["memory_growth_bytes"].items()):
         files = soak["descriptor_growth"].get(name, 0)
         print(f"{name.removeprefix('sipherd: '):24} {growth / 1024:28.0f} {files:12}")
-    for name, label in LABEL_BY_METRIC.items():
+    for name, label in _LABEL_BY_METRIC.items():
         average, growth = soak["in_use_on_average"][name], soak["in_use_growth"].get(name, 0)
         print(f"{label:24} {growth:28} of {average}")
 
@@ -260,4 +260,4 @@ if __name__ == "__main__":
         seed=int(time.time()),
     )
     parser.add_argument("--picture", type=Path, help="PNG file for a chart of the samples")
-    sys.exit(run_and_report(run, parser.parse_args(), print_resource_growth_table))
+    sys.exit(run_and_report(run, parser.parse_args(), _print_resource_growth_table))

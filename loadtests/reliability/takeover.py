@@ -69,15 +69,15 @@ from loadtests.results.command import build_option_parser
 # must end as its phones intend, and every user that got a 200 must be reachable.
 
 
-CALL_KINDS: Final = ("caller", "callee", "reinvite", "unacked", "answered", "cancelled")
-SOCKETS_PER_CALL_SIDE: Final = 4
-PING_INTERVAL_S: Final = 0.02
-REGISTER_INTERVAL_S: Final = 0.1
-STABLE_TIME_TO_END_OUTAGE_S: Final = 3.0  # time without a gap after which the outage is over
+_CALL_KINDS: Final = ("caller", "callee", "reinvite", "unacked", "answered", "cancelled")
+_SOCKETS_PER_CALL_SIDE: Final = 4
+_PING_INTERVAL_S: Final = 0.02
+_REGISTER_INTERVAL_S: Final = 0.1
+_STABLE_TIME_TO_END_OUTAGE_S: Final = 3.0  # time without a gap after which the outage is over
 WAIT_TIMEOUT_S: Final = 60.0
 
 
-class PhoneGroup:
+class _PhoneGroup:
     """The simulated phones that register and call through one virtual IP during a failover test."""
 
     def __init__(self, server_address: tuple[str, int], host: str, calls_under_test: int) -> None:
@@ -97,10 +97,10 @@ class PhoneGroup:
         """
         open_socket = lambda: SharedPhoneSocket.open(self.server_address, self.host)  # noqa: E731
         rng = random.Random(7)
-        callers = [await open_socket() for _ in range(SOCKETS_PER_CALL_SIDE)]
+        callers = [await open_socket() for _ in range(_SOCKETS_PER_CALL_SIDE)]
         phones = [
             FailoverCallee(await open_socket(), self.traffic_counters, rng, self.failover_events)
-            for _ in range(SOCKETS_PER_CALL_SIDE)
+            for _ in range(_SOCKETS_PER_CALL_SIDE)
         ]
         users = [
             Registrant(f"callee{n}", phone.phone_socket, self.traffic_counters)
@@ -109,8 +109,8 @@ class PhoneGroup:
         await asyncio.gather(*(user.register(3600) for user in users))
         for number in range(self.call_count):
             socket_index, kind = (
-                number % SOCKETS_PER_CALL_SIDE,
-                CALL_KINDS[number % len(CALL_KINDS)],
+                number % _SOCKETS_PER_CALL_SIDE,
+                _CALL_KINDS[number % len(_CALL_KINDS)],
             )
             call = FailoverCall(
                 callers[socket_index], users[socket_index].user, kind, phones[socket_index]
@@ -124,7 +124,7 @@ class PhoneGroup:
         )
         self.traffic_tasks += [
             asyncio.ensure_future(self.keep_pinging(await open_socket())),
-            asyncio.ensure_future(self.register_new_users(await open_socket())),
+            asyncio.ensure_future(self._register_new_users(await open_socket())),
         ]
         await asyncio.sleep(1.0)
         self.reset_measurements()
@@ -142,12 +142,12 @@ class PhoneGroup:
 
     async def keep_pinging(self, phone_socket: SharedPhoneSocket) -> None:
         """Send OPTIONS pings continuously."""
-        phone_socket.default_handler = self.on_probe_response
+        phone_socket.default_handler = self._on_probe_response
         for number in range(1_000_000):
             phone_socket.send_options_ping(f"p{number}")
-            await asyncio.sleep(PING_INTERVAL_S)
+            await asyncio.sleep(_PING_INTERVAL_S)
 
-    def on_probe_response(self, response: Packet) -> None:
+    def _on_probe_response(self, response: Packet) -> None:
         if response.status != 200:
             self.rejection_count_by_status[response.status] = (
                 self.rejection_count_by_status.get(response.status, 0) + 1
@@ -159,7 +159,7 @@ class PhoneGroup:
         if gap > 0.3:
             self.last_outage_ended_at = now
 
-    async def register_new_users(self, phone_socket: SharedPhoneSocket) -> None:
+    async def _register_new_users(self, phone_socket: SharedPhoneSocket) -> None:
         """Register new users continuously."""
         phone_socket.default_handler = partial(respond_in_dialog, phone_socket, is_call_active=True)
         pending = set()
@@ -169,7 +169,7 @@ class PhoneGroup:
             registrant = Registrant(f"new{number}", phone_socket, self.traffic_counters)
             self.newly_registered_users.append(registrant)
             pending.add(asyncio.ensure_future(registrant.register(3600)))
-            await asyncio.sleep(REGISTER_INTERVAL_S)
+            await asyncio.sleep(_REGISTER_INTERVAL_S)
         await asyncio.gather(*pending)
 
     async def finish_and_report(self) -> dict[str, Any]:
@@ -178,7 +178,7 @@ class PhoneGroup:
         while time.monotonic() < started_at + WAIT_TIMEOUT_S:
             now = time.monotonic()
             if (
-                now - max(self.last_outage_ended_at, started_at) > STABLE_TIME_TO_END_OUTAGE_S
+                now - max(self.last_outage_ended_at, started_at) > _STABLE_TIME_TO_END_OUTAGE_S
                 and now - self.last_response_at < 0.3
             ):
                 break
@@ -227,10 +227,10 @@ class PhoneGroup:
 
 BEHIND_NAT_NAMESPACE: Final = "home"
 BEHIND_NAT_PHONE_IP, NAT_ROUTER_IP = "10.99.0.2", "10.99.0.1"
-KEEPALIVED_SETUP_NAME: Final = "keepalived"
-HA_SETUP_NAMES: Final = ("address", KEEPALIVED_SETUP_NAME, "database", "service")
-HA_SETUPS_WITHOUT_DATABASE: Final = ("address", KEEPALIVED_SETUP_NAME)
-NODE_CONFIG_TOML: Final = """
+_KEEPALIVED_SETUP_NAME: Final = "keepalived"
+_HA_SETUP_NAMES: Final = ("address", _KEEPALIVED_SETUP_NAME, "database", "service")
+_HA_SETUPS_WITHOUT_DATABASE: Final = ("address", _KEEPALIVED_SETUP_NAME)
+_NODE_CONFIG_TOML: Final = """
 [node]
 id = {number}
 domains = ["{domain}"]
@@ -244,7 +244,7 @@ capacity = 10_000
 enabled = true
 capacity = 1_000
 """
-CLUSTER_CONFIG_TOML: Final = """
+_CLUSTER_CONFIG_TOML: Final = """
 [cluster]
 bind = "tcp://{own}:5555"
 peers = {{ {other_number} = "tcp://{other}:5555" }}
@@ -253,13 +253,13 @@ insecure = true
 seed = true
 seed_fallback_interval = 1
 """
-SHARED_DATABASE_CONFIG_TOML: Final = """db_mode = "realtime"
+_SHARED_DATABASE_CONFIG_TOML: Final = """db_mode = "realtime"
 [storage]
 urls = ["{database}"]
 mode = "single-instance-sql-write-through"
 """
 # With two nodes, `consensus` may be shorter than `token`; see corosync.conf(5).
-COROSYNC_CONFIG: Final = """
+_COROSYNC_CONFIG: Final = """
 totem {{
   version: 2
   cluster_name: takeover
@@ -294,7 +294,7 @@ nodelist {{
 }}
 """
 # Both nodes boot together, so neither needs the default 20 s wait for its peer.
-PACEMAKER_BOOT_SCRIPT: Final = """
+_PACEMAKER_BOOT_SCRIPT: Final = """
 cat >/var/lib/pacemaker/cib/cib.xml <<'END'
 <cib admin_epoch="0" epoch="1" num_updates="0" validate-with="pacemaker-3.0">
   <configuration>
@@ -312,7 +312,7 @@ corosync -f &
 until corosync-cfgtool -s >/dev/null; do sleep 0.1; done
 pacemakerd >/dev/null &
 """
-SHIPPED_CONFIG_DIR: Final = PROJECT_ROOT / "conf" / "failover"
+_SHIPPED_CONFIG_DIR: Final = PROJECT_ROOT / "conf" / "failover"
 
 
 class HighAvailabilityPair:
@@ -331,11 +331,11 @@ class HighAvailabilityPair:
         self.ha_setup_name, self.network, self.args = ha_setup_name, network, args
         # `pacemaker_moves_sipherd`: Pacemaker moves sipherd itself
         self.pacemaker_moves_sipherd, self.has_database = ha_setup_name == "service", bool(database)
-        self.uses_keepalived = ha_setup_name == KEEPALIVED_SETUP_NAME
+        self.uses_keepalived = ha_setup_name == _KEEPALIVED_SETUP_NAME
         services = (
             keepalived.build_boot_script(sipherd_binary_path())
             if self.uses_keepalived
-            else PACEMAKER_BOOT_SCRIPT
+            else _PACEMAKER_BOOT_SCRIPT
         )
         self.hosts = {
             node_number: SimulatedHost(network, node_number, directory, services)
@@ -344,9 +344,9 @@ class HighAvailabilityPair:
         for node_number, host in self.hosts.items():
             peer_id = 3 - node_number
             text = (
-                NODE_CONFIG_TOML
-                + (SHARED_DATABASE_CONFIG_TOML if database else "")
-                + ("" if self.pacemaker_moves_sipherd else CLUSTER_CONFIG_TOML)
+                _NODE_CONFIG_TOML
+                + (_SHARED_DATABASE_CONFIG_TOML if database else "")
+                + ("" if self.pacemaker_moves_sipherd else _CLUSTER_CONFIG_TOML)
             )
             substitutions = {
                 "number": node_number,
@@ -362,7 +362,7 @@ class HighAvailabilityPair:
             corosync_dir = host.disk_dir / "etc" / "corosync"
             corosync_dir.mkdir(parents=True)
             (corosync_dir / "corosync.conf").write_text(
-                COROSYNC_CONFIG.format(
+                _COROSYNC_CONFIG.format(
                     token=args.token,
                     consensus=max(150, args.token // 4),
                     first=node_static_address(1),
@@ -391,7 +391,7 @@ class HighAvailabilityPair:
             file = "/run/sipherd/sipherd.toml"
             first.run(str(sipherd_binary_path()), "db", "create", "-c", file, raise_on_failure=True)
         (first.disk_dir / "crm").write_text(
-            build_pacemaker_crm_config(self.pacemaker_moves_sipherd)
+            _build_pacemaker_crm_config(self.pacemaker_moves_sipherd)
         )
         first.run(
             "crm", "-F", "configure", "load", "replace", "/run/sipherd/crm", raise_on_failure=True
@@ -447,12 +447,12 @@ class HighAvailabilityPair:
             host.cut_power()
 
 
-def build_pacemaker_crm_config(moves_sipherd: bool) -> str:
+def _build_pacemaker_crm_config(moves_sipherd: bool) -> str:
     """Return the Pacemaker resource configuration that ships with sipherd, adapted to this test. It
     gets the test's virtual IP, its paths and longer timeouts.
     """
     text = (
-        SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves_sipherd else "pacemaker.crm")
+        _SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves_sipherd else "pacemaker.crm")
     ).read_text()
     server = (
         f"params binary={sipherd_binary_path()} config=/run/sipherd/sipherd.toml user=root "
@@ -482,26 +482,26 @@ def move_virtual_ip(pair: HighAvailabilityPair, active_node: int) -> None:
     pair.hosts[active_node].run("crm_resource", "--move", *arguments, raise_on_failure=True)
 
 
-def put_node_on_standby(pair: HighAvailabilityPair, active_node: int) -> None:
+def _put_node_on_standby(pair: HighAvailabilityPair, active_node: int) -> None:
     pair.hosts[active_node].run(
         "crm_standby", "-N", f"node{active_node}", "-v", "on", raise_on_failure=True
     )
 
 
-def kill_active_server(pair: HighAvailabilityPair, active_node: int) -> None:
+def _kill_active_server(pair: HighAvailabilityPair, active_node: int) -> None:
     pair.signal(active_node, "KILL")
 
 
-def kill_both_servers(pair: HighAvailabilityPair, active_node: int) -> None:
+def _kill_both_servers(pair: HighAvailabilityPair, active_node: int) -> None:
     pair.signal(3 - active_node, "KILL")
-    kill_active_server(pair, active_node)
+    _kill_active_server(pair, active_node)
 
 
-def freeze_active_server(pair: HighAvailabilityPair, active_node: int) -> None:
+def _freeze_active_server(pair: HighAvailabilityPair, active_node: int) -> None:
     pair.signal(active_node, "STOP")
 
 
-def break_config_and_kill(pair: HighAvailabilityPair, active_node: int) -> None:
+def _break_config_and_kill(pair: HighAvailabilityPair, active_node: int) -> None:
     file = pair.hosts[active_node].disk_dir / "sipherd.toml"
     file.write_text("nonsense\n" + file.read_text())
     pair.signal(active_node, "KILL")
@@ -511,50 +511,50 @@ def cut_power(pair: HighAvailabilityPair, active_node: int) -> None:
     pair.hosts[active_node].cut_power()
 
 
-def partition_nodes(pair: HighAvailabilityPair, active_node: int) -> None:
+def _partition_nodes(pair: HighAvailabilityPair, active_node: int) -> None:
     for host in pair.hosts.values():
         host.set_isolated_from_peers(True)
 
 
-def restore_link(pair: HighAvailabilityPair, active_node: int) -> None:
+def _restore_link(pair: HighAvailabilityPair, active_node: int) -> None:
     for host in pair.hosts.values():
         host.set_isolated_from_peers(False)
 
 
-FAILOVER_EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] = {
+_FAILOVER_EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] = {
     "planned move": move_virtual_ip,
-    "standby": put_node_on_standby,
-    "killed": kill_active_server,
-    "both killed": kill_both_servers,
-    "frozen": freeze_active_server,
-    "cannot start": break_config_and_kill,
+    "standby": _put_node_on_standby,
+    "killed": _kill_active_server,
+    "both killed": _kill_both_servers,
+    "frozen": _freeze_active_server,
+    "cannot start": _break_config_and_kill,
     "power cut": cut_power,
-    "link cut": partition_nodes,
-    "link back": restore_link,
+    "link cut": _partition_nodes,
+    "link back": _restore_link,
 }
-PACEMAKER_ONLY_FAILOVER_EVENTS: Final = ("standby",)
-SPLIT_BRAIN_DURATION_S: Final = 10.0
+_PACEMAKER_ONLY_FAILOVER_EVENTS: Final = ("standby",)
+_SPLIT_BRAIN_DURATION_S: Final = 10.0
 
 
-async def run_event_and_observe_phones(
+async def _run_event_and_observe_phones(
     pair: HighAvailabilityPair, event: str, call_count: int
 ) -> dict[str, Any]:
     """Trigger one failover event, such as a crash or power loss, during calls and registrations,
     and return the effects on the phones.
     """
-    phones = PhoneGroup((VIRTUAL_IP, 5060), BEHIND_NAT_PHONE_IP, call_count)
+    phones = _PhoneGroup((VIRTUAL_IP, 5060), BEHIND_NAT_PHONE_IP, call_count)
     await phones.start_traffic()
     (active_node,) = await asyncio.to_thread(pair.virtual_ip_holders)
     if event == "link back":
-        await asyncio.to_thread(partition_nodes, pair, active_node)
-        await asyncio.sleep(SPLIT_BRAIN_DURATION_S)
+        await asyncio.to_thread(_partition_nodes, pair, active_node)
+        await asyncio.sleep(_SPLIT_BRAIN_DURATION_S)
         phones.reset_measurements()
     health = {
         f"health_{node_number}": await asyncio.to_thread(pair.health, node_number)
         for node_number in pair.hosts
         if event == "link back"
     }
-    await asyncio.to_thread(FAILOVER_EVENTS[event], pair, active_node)
+    await asyncio.to_thread(_FAILOVER_EVENTS[event], pair, active_node)
     await asyncio.sleep(2.0)
     report = await phones.finish_and_report()
     holders_after = await asyncio.to_thread(pair.virtual_ip_holders)
@@ -602,14 +602,14 @@ def create_nat_network(network: NamespaceNetwork) -> Iterator[None]:
             "table ip nat { chain out { type nat hook postrouting priority srcnat; "
             f"ip saddr {BEHIND_NAT_PHONE_IP} masquerade; }}; }}"
         )
-        run_in_namespace(network, PHONES_NAMESPACE, "sysctl", "-qw", "net.ipv4.ip_forward=1")
-        run_in_namespace(network, PHONES_NAMESPACE, "nft", rules)
+        _run_in_namespace(network, PHONES_NAMESPACE, "sysctl", "-qw", "net.ipv4.ip_forward=1")
+        _run_in_namespace(network, PHONES_NAMESPACE, "nft", rules)
         yield
     finally:
         run_ip_command("netns", "del", home_namespace)
 
 
-def run_in_namespace(network: NamespaceNetwork, namespace: str, *argv: str) -> None:
+def _run_in_namespace(network: NamespaceNetwork, namespace: str, *argv: str) -> None:
     """Run a command in a network namespace."""
     subprocess.run(network.command_in_namespace(namespace, argv), check=True)
 
@@ -621,7 +621,7 @@ def run_database_if_needed(
     """Run MariaDB in the phones' network namespace if the high availability set-up `layout` uses a
     database. Yield its URL, or "" if none is needed.
     """
-    if layout in HA_SETUPS_WITHOUT_DATABASE:
+    if layout in _HA_SETUPS_WITHOUT_DATABASE:
         yield ""
         return
     path = directory / "db"
@@ -639,7 +639,7 @@ def run_database_if_needed(
         server.stop()
 
 
-def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dict[str, Any]:
+def _run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dict[str, Any]:
     """Start a new pair of servers in the high availability set-up `layout`, and trigger one
     failover event such as a crash. Return what the phones observed.
     """
@@ -651,7 +651,7 @@ def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dic
             try:
                 pair.start()
                 with network.in_namespace(BEHIND_NAT_NAMESPACE):
-                    return asyncio.run(run_event_and_observe_phones(pair, event, args.calls))
+                    return asyncio.run(_run_event_and_observe_phones(pair, event, args.calls))
             finally:
                 if args.keep:
                     with suppress(KeyboardInterrupt):
@@ -662,24 +662,24 @@ def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dic
 def main() -> int:
     parser = build_option_parser(
         __doc__,
-        only=("", f"only the events that contain this word: {', '.join(FAILOVER_EVENTS)}"),
+        only=("", f"only the events that contain this word: {', '.join(_FAILOVER_EVENTS)}"),
         calls=60,
         token=(1_000, "Corosync's token timeout in milliseconds"),
     )
-    parser.add_argument("layouts", nargs="*", metavar="LAYOUT", help=", ".join(HA_SETUP_NAMES))
+    parser.add_argument("layouts", nargs="*", metavar="LAYOUT", help=", ".join(_HA_SETUP_NAMES))
     parser.add_argument("--keep", action="store_true", help="wait for Enter before cleaning up")
     args = parser.parse_args()
     for package in ("proxy", "workers"):  # as pip does; otherwise each start would compile them
         compileall.compile_dir(PROJECT_ROOT / package, quiet=1)
     failed_count = 0
-    for layout in args.layouts or HA_SETUP_NAMES:
-        for event in FAILOVER_EVENTS:
+    for layout in args.layouts or _HA_SETUP_NAMES:
+        for event in _FAILOVER_EVENTS:
             if args.only not in event or (
-                layout == KEEPALIVED_SETUP_NAME and event in PACEMAKER_ONLY_FAILOVER_EVENTS
+                layout == _KEEPALIVED_SETUP_NAME and event in _PACEMAKER_ONLY_FAILOVER_EVENTS
             ):
                 continue
             try:
-                report = run_failover_event(layout, event, args)
+                report = _run_failover_event(layout, event, args)
             except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
                 return EXIT_NOT_PERMITTED

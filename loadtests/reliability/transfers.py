@@ -34,7 +34,7 @@ from loadtests.reliability.calls import read_cdrs
 from loadtests.reliability.kill_storm import WORKER_ROLE, ProcessKiller
 from loadtests.results.command import build_option_parser, run_and_report
 
-POLICY_STATEMENT_BY_PROXY_MODE: Final = {
+_POLICY_STATEMENT_BY_PROXY_MODE: Final = {
     "plain": "pass",
     "hide": "request.hide(call_id=True)",
     "between": "request.stand_between()",
@@ -84,20 +84,20 @@ cdr_file = "cdr.jsonl"
 [gateways.carrier.members]
 carrier = {{ uri = "sip:{address}", calls = 5_000 }}
 """
-CDR_COUNT_BY_SCENARIO: Final = {
+_CDR_COUNT_BY_SCENARIO: Final = {
     "blind": 2,
     "busy": 2,
     "consulted": 2,
     "parked": 3,
 }  # CDRs per scenario
-CARRIER_IP: Final = "127.0.0.2"  # otherwise all phones would be identified as the carrier
-MEDIA_SERVER_IP: Final = "127.0.0.3"
-SCENARIO_NUMBER_PATTERN: Final = re.compile(r"\d+")  # scenario number, part of each party's name
+_CARRIER_IP: Final = "127.0.0.2"  # otherwise all phones would be identified as the carrier
+_MEDIA_SERVER_IP: Final = "127.0.0.3"
+_SCENARIO_NUMBER_PATTERN: Final = re.compile(r"\d+")  # scenario number, part of each party's name
 WAIT_TIMEOUT_S: Final = 90.0  # timeout for a response and for the last CDR
 PartyAndDialog = tuple[Party, Dialog]  # one party of a call
 
 
-class TransferTestRun:
+class _TransferTestRun:
     """One run of the call transfer test, with its simulated user agents.
 
     The user agents are spread over several UDP sockets, because some of them take part in calls
@@ -111,12 +111,12 @@ class TransferTestRun:
         self.transports = {
             name: SharedUdpTransport(server_address) for name in ("outside", "office", "colleagues")
         }
-        self.transports["carrier"] = SharedUdpTransport(server_address, CARRIER_IP, carrier)
-        self.transports["media"] = SharedUdpTransport(server_address, MEDIA_SERVER_IP, carrier)
+        self.transports["carrier"] = SharedUdpTransport(server_address, _CARRIER_IP, carrier)
+        self.transports["media"] = SharedUdpTransport(server_address, _MEDIA_SERVER_IP, carrier)
         self.completed_scenarios: dict[int, str] = {}  # completed scenarios, by number
         self.failure_messages: list[str] = []
 
-    def create_party(
+    def _create_party(
         self, transport_name: str, user: str, response_status: str = "200 OK"
     ) -> Party:
         """Create a user agent with this username on the named shared transport."""
@@ -124,86 +124,88 @@ class TransferTestRun:
         party.message_wait_timeout_s = WAIT_TIMEOUT_S
         return party
 
-    def sleep_for_think_time(self) -> None:
+    def _sleep_for_think_time(self) -> None:
         """Sleep for a random think time."""
         time.sleep(self.rng.uniform(0.0, 2 * self.args.pause))
 
     # -- scenarios ---------------------------------------------------------------------------------
 
-    def establish_initial_call(self, scenario_number: int) -> tuple[PartyAndDialog, PartyAndDialog]:
+    def _establish_initial_call(
+        self, scenario_number: int
+    ) -> tuple[PartyAndDialog, PartyAndDialog]:
         """Set up the call that is later transferred or parked, from an external caller to the local
         user Bob. Return both parties.
         """
-        self.create_party("media", f"music{scenario_number}")
+        self._create_party("media", f"music{scenario_number}")
         caller, bob = (
-            self.create_party("outside", f"caller{scenario_number}"),
-            self.create_party("office", f"bob{scenario_number}"),
+            self._create_party("outside", f"caller{scenario_number}"),
+            self._create_party("office", f"bob{scenario_number}"),
         )
         bob.register()
         caller_dialog, dialog = caller.establish_call_with_party(bob)
-        self.sleep_for_think_time()
+        self._sleep_for_think_time()
         return (caller, caller_dialog), (bob, dialog)
 
-    def run_blind_transfer(self, scenario_number: int) -> None:
+    def _run_blind_transfer(self, scenario_number: int) -> None:
         """Run a blind transfer of the caller to a carrier number."""
-        caller, (bob, call) = self.establish_initial_call(scenario_number)
-        party = self.create_party("carrier", f"far{scenario_number}")
+        caller, (bob, call) = self._establish_initial_call(scenario_number)
+        party = self._create_party("carrier", f"far{scenario_number}")
         bob.refer(call, f"{party.user}@{DOMAIN}")
-        self.expect_transfer_done(bob, call)
-        self.exchange_info_and_hang_up(caller, (party, party.wait_for_incoming_dialog()))
+        self._expect_transfer_done(bob, call)
+        self._exchange_info_and_hang_up(caller, (party, party.wait_for_incoming_dialog()))
 
-    def run_transfer_to_busy_target(self, scenario_number: int) -> None:
+    def _run_transfer_to_busy_target(self, scenario_number: int) -> None:
         """Run a blind transfer to a busy number, after which the original call continues."""
-        caller, (bob, call) = self.establish_initial_call(scenario_number)
-        party = self.create_party("carrier", f"far{scenario_number}", "486 Busy Here")
+        caller, (bob, call) = self._establish_initial_call(scenario_number)
+        party = self._create_party("carrier", f"far{scenario_number}", "486 Busy Here")
         bob.refer(call, f"{party.user}@{DOMAIN}")
         bob.expect("NOTIFY", "SIP/2.0 486")
-        self.exchange_info_and_hang_up(caller, (bob, call))
+        self._exchange_info_and_hang_up(caller, (bob, call))
 
-    def run_attended_transfer(self, scenario_number: int) -> None:
+    def _run_attended_transfer(self, scenario_number: int) -> None:
         """Run an attended transfer of the caller to a carrier number."""
-        caller, (bob, call) = self.establish_initial_call(scenario_number)
-        party = self.create_party("carrier", f"far{scenario_number}")
+        caller, (bob, call) = self._establish_initial_call(scenario_number)
+        party = self._create_party("carrier", f"far{scenario_number}")
         dialog = bob.call(f"sip:{party.user}@{DOMAIN}")
-        self.sleep_for_think_time()
+        self._sleep_for_think_time()
         bob.refer(call, f"{party.user}@{DOMAIN}", replaced_dialog=dialog)
         bob.expect("BYE", dialog.call_id)
-        self.expect_transfer_done(bob, call)
-        self.exchange_info_and_hang_up(caller, (party, party.wait_for_incoming_dialog()))
+        self._expect_transfer_done(bob, call)
+        self._exchange_info_and_hang_up(caller, (party, party.wait_for_incoming_dialog()))
 
-    def run_park_and_retrieve(self, scenario_number: int) -> None:
+    def _run_park_and_retrieve(self, scenario_number: int) -> None:
         """Run a scenario in which Bob parks the caller and Carol retrieves the call."""
-        (caller, caller_dialog), (bob, call) = self.establish_initial_call(scenario_number)
+        (caller, caller_dialog), (bob, call) = self._establish_initial_call(scenario_number)
         bob.refer(call, f"park{scenario_number}@{DOMAIN}")
-        self.expect_transfer_done(bob, call)
-        self.sleep_for_think_time()
-        carol = self.create_party("colleagues", f"carol{scenario_number}")
+        self._expect_transfer_done(bob, call)
+        self._sleep_for_think_time()
+        carol = self._create_party("colleagues", f"carol{scenario_number}")
         dialog = carol.call(f"sip:park{scenario_number}@{DOMAIN}")
         caller.wait_until_bridged(caller_dialog, carol)
-        self.exchange_info_and_hang_up((caller, caller_dialog), (carol, dialog))
+        self._exchange_info_and_hang_up((caller, caller_dialog), (carol, dialog))
 
-    def expect_transfer_done(self, party: Party, call: Dialog) -> None:
+    def _expect_transfer_done(self, party: Party, call: Dialog) -> None:
         """Expect the transferor to get the final NOTIFY and a BYE."""
         party.expect("NOTIFY", "SIP/2.0 200")
         party.expect("BYE", call.call_id)
 
-    def exchange_info_and_hang_up(self, *parties: PartyAndDialog) -> None:
+    def _exchange_info_and_hang_up(self, *parties: PartyAndDialog) -> None:
         """Check that INFO passes in both directions, then hang up from a random side."""
         for (sender, call), (receiver, _) in (parties, parties[::-1]):
             info_count = len(receiver.received_requests("INFO"))
             sender.send_in_dialog(call)
             receiver.expect("INFO", after=info_count)
-        self.sleep_for_think_time()
+        self._sleep_for_think_time()
         (first, call), (second, _) = self.rng.sample(parties, 2)
         first.hang_up(call, second)
 
     def run_scenario(self, kind: str, scenario_number: int) -> None:
         """Run one scenario and record its success or failure."""
         scenarios = {
-            "blind": self.run_blind_transfer,
-            "busy": self.run_transfer_to_busy_target,
-            "consulted": self.run_attended_transfer,
-            "parked": self.run_park_and_retrieve,
+            "blind": self._run_blind_transfer,
+            "busy": self._run_transfer_to_busy_target,
+            "consulted": self._run_attended_transfer,
+            "parked": self._run_park_and_retrieve,
         }
         try:
             scenarios[kind](scenario_number)
@@ -233,7 +235,7 @@ class TransferTestRun:
         return killer.kill_count
 
 
-def read_cdrs_except_moh(server: Sipherd) -> list[dict[str, Any]]:
+def _read_cdrs_except_moh(server: Sipherd) -> list[dict[str, Any]]:
     """Return the CDRs without those of the calls to the music on hold server. Their number varies,
     because not every caller gets music.
     """
@@ -241,17 +243,17 @@ def read_cdrs_except_moh(server: Sipherd) -> list[dict[str, Any]]:
     return [cdr for cdr in cdrs if not cdr["callee"].startswith("sip:music")]
 
 
-def actual_and_expected_final_counts(
+def _actual_and_expected_final_counts(
     server: Sipherd, completed_scenarios: dict[int, str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the actual and the expected numbers of CDRs, leftover dialogs, gateway calls and
     parked calls at the end of the test.
     """
-    expected = sum(CDR_COUNT_BY_SCENARIO[kind] for kind in completed_scenarios.values())
-    wait_until(lambda: len(read_cdrs_except_moh(server)) >= expected, WAIT_TIMEOUT_S, 0.5)
+    expected = sum(_CDR_COUNT_BY_SCENARIO[kind] for kind in completed_scenarios.values())
+    wait_until(lambda: len(_read_cdrs_except_moh(server)) >= expected, WAIT_TIMEOUT_S, 0.5)
     wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_TIMEOUT_S, 0.5)
-    cdrs = read_cdrs_except_moh(server)
-    calls = Counter(int(SCENARIO_NUMBER_PATTERN.findall(cdr["call_id"])[0]) for cdr in cdrs)
+    cdrs = _read_cdrs_except_moh(server)
+    calls = Counter(int(_SCENARIO_NUMBER_PATTERN.findall(cdr["call_id"])[0]) for cdr in cdrs)
     (carrier,) = server.ctl("gateway_list")["Gateways"]
     actual = {
         "left": server.ctl("dlg_list")["count"],
@@ -264,10 +266,10 @@ def actual_and_expected_final_counts(
             [
                 (cdr["callee"], cdr["reason"], cdr["code"], cdr["joined"])
                 for cdr in cdrs
-                if int(SCENARIO_NUMBER_PATTERN.findall(cdr["call_id"])[0]) == scenario_number
+                if int(_SCENARIO_NUMBER_PATTERN.findall(cdr["call_id"])[0]) == scenario_number
             ]
             for scenario_number, kind in completed_scenarios.items()
-            if calls[scenario_number] != CDR_COUNT_BY_SCENARIO[kind]
+            if calls[scenario_number] != _CDR_COUNT_BY_SCENARIO[kind]
         ],
         "ended_by_time": sum("Timeout" in cdr["reason"] for cdr in cdrs),
         "table_faults": server.run_table_check().returncode,
@@ -278,15 +280,15 @@ def actual_and_expected_final_counts(
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     carrier_port = free_port()
-    policy = POLICY.replace("WAY", POLICY_STATEMENT_BY_PROXY_MODE[args.way])
-    media = f"{MEDIA_SERVER_IP}:{carrier_port}" if args.music else ""
+    policy = POLICY.replace("WAY", _POLICY_STATEMENT_BY_PROXY_MODE[args.way])
+    media = f"{_MEDIA_SERVER_IP}:{carrier_port}" if args.music else ""
     (directory / "policy.py").write_text(policy.replace("MEDIA", media))
-    settings = SETTINGS.format(address=f"{CARRIER_IP}:{carrier_port}")
+    settings = SETTINGS.format(address=f"{_CARRIER_IP}:{carrier_port}")
     started_at = time.monotonic()
     with Sipherd(directory, settings=settings) as server:
-        test_run = TransferTestRun(args, server, carrier_port)
+        test_run = _TransferTestRun(args, server, carrier_port)
         kill_count = asyncio.run(test_run.run_scenarios())
-        actual, expected = actual_and_expected_final_counts(server, test_run.completed_scenarios)
+        actual, expected = _actual_and_expected_final_counts(server, test_run.completed_scenarios)
         tracebacks = server.count_tracebacks()
     report = {
         "seed": args.seed,
@@ -311,11 +313,11 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
         kills=40,
         pause=(1.0, "mean think time in seconds"),
         seed=int(time.time()),
-        stories=(",".join(CDR_COUNT_BY_SCENARIO), "scenarios to run in turn"),
+        stories=(",".join(_CDR_COUNT_BY_SCENARIO), "scenarios to run in turn"),
     )
     parser.add_argument(
         "--way",
-        choices=POLICY_STATEMENT_BY_PROXY_MODE,
+        choices=_POLICY_STATEMENT_BY_PROXY_MODE,
         default="plain",
         help="plain proxy, topology hiding or B2BUA",
     )

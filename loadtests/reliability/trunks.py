@@ -32,7 +32,7 @@ from loadtests.results.command import build_option_parser, run_and_report
 # -- A carrier with a concurrent call limit that records every violation --------------------------
 
 
-class CarrierSocket(SharedPhoneSocket):
+class _CarrierSocket(SharedPhoneSocket):
     """The carrier's socket, which sends each response to the address in the top Via."""
 
     def send(self, text: str, destination: tuple[str, int] | None = None) -> None:
@@ -110,7 +110,7 @@ class CallBurst:
         self.pending_attempts = attempts
         self.all_responded_event = asyncio.Event()
         self.attempts = [
-            BurstCallAttempt(self, sockets[number % len(sockets)], counters, rng)
+            _BurstCallAttempt(self, sockets[number % len(sockets)], counters, rng)
             for number in range(attempts)
         ]
 
@@ -126,7 +126,7 @@ class CallBurst:
             self.all_responded_event.set()
 
 
-class BurstCallAttempt(CallAttempt):
+class _BurstCallAttempt(CallAttempt):
     """One of the simultaneous calls of a `CallBurst`. If it is answered, it stays up until all the
     other calls have a final response.
     """
@@ -154,7 +154,7 @@ class BurstCallAttempt(CallAttempt):
         self.burst.all_responded_event.set()
 
 
-async def keep_dialling(
+async def _keep_dialling(
     phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random, deadline: float
 ) -> int:
     """Call repeatedly from one phone until the deadline, and return the number of rejected
@@ -191,14 +191,14 @@ probe = 0
 north = {{ uri = "sip:{address}", calls = {limit} }}
 """
 REPLICATED_DATA_KINDS = ("location", "dialogs", "destinations", "profiles", "limits")
-SOCKETS_PER_NODE = 20
+_SOCKETS_PER_NODE = 20
 PHONE_COUNT = 100
-TEST_STEP_TIMEOUT_S = 90.0
-CALL_COUNT_NOT_ZERO_ERROR = "calls are still counted"
+_TEST_STEP_TIMEOUT_S = 90.0
+_CALL_COUNT_NOT_ZERO_ERROR = "calls are still counted"
 RoundReport = dict[str, Any]
 
 
-class TrunkLimitRun:
+class _TrunkLimitRun:
     """One run of the trunk call limit test, with its two nodes, the simulated carrier and the
     callers.
     """
@@ -213,7 +213,7 @@ class TrunkLimitRun:
         self.rejections_while_carrier_idle = 0  # rejections while the carrier had no call
 
     async def run_test(self) -> None:
-        carrier_socket = await CarrierSocket.open(("", 0))
+        carrier_socket = await _CarrierSocket.open(("", 0))
         self.carrier = Carrier(carrier_socket, TrafficCounters(), self.rng, self.args.limit)
         settings = SETTINGS.format(address=carrier_socket.address, limit=self.args.limit)
         self.nodes = make_cluster_pair(
@@ -242,7 +242,7 @@ class TrunkLimitRun:
         first, second = self.nodes
         await self.run_round("both", self.nodes)
         await self.run_round("worker killed", self.nodes, self.kill_worker)
-        await self.place_calls_via_alternating_nodes()
+        await self._place_calls_via_alternating_nodes()
         if self.args.brief:
             return
         await self.run_round("node killed", self.nodes, self.kill_node)
@@ -251,18 +251,18 @@ class TrunkLimitRun:
         await asyncio.to_thread(second.start)
         await self.run_round("node 2 back", self.nodes)
 
-    async def place_calls_via_alternating_nodes(self) -> None:
+    async def _place_calls_via_alternating_nodes(self) -> None:
         """Make single calls at alternating nodes, so that the gateway's call quota has to move
         between them.
         """
         for node in 5 * self.nodes:
             await asyncio.to_thread(
                 self.wait_for_condition,
-                CALL_COUNT_NOT_ZERO_ERROR,
-                lambda: not self.total_call_count(self.nodes),
+                _CALL_COUNT_NOT_ZERO_ERROR,
+                lambda: not self._total_call_count(self.nodes),
             )
             phone_socket = await SharedPhoneSocket.open((node.host, node.port))
-            deadline = time.monotonic() + TEST_STEP_TIMEOUT_S
+            deadline = time.monotonic() + _TEST_STEP_TIMEOUT_S
             while time.monotonic() < deadline:
                 attempt = CallAttempt(phone_socket, self.counters, self.rng)
                 await attempt.run()
@@ -308,13 +308,13 @@ class TrunkLimitRun:
         sockets = [
             await SharedPhoneSocket.open((node.host, node.port))
             for node in nodes
-            for _ in range(SOCKETS_PER_NODE)
+            for _ in range(_SOCKETS_PER_NODE)
         ]
         started_at = time.monotonic()
         rejected = await CallBurst(sockets, self.args.attempts, self.counters, self.rng).run()
         deadline = time.monotonic() + self.args.seconds
         phones = [
-            asyncio.ensure_future(keep_dialling(phone_socket, self.counters, self.rng, deadline))
+            asyncio.ensure_future(_keep_dialling(phone_socket, self.counters, self.rng, deadline))
             for phone_socket in sockets
             for _ in range(PHONE_COUNT // len(sockets))
         ]
@@ -328,8 +328,8 @@ class TrunkLimitRun:
         wait_started_at = time.monotonic()
         await asyncio.to_thread(
             self.wait_for_condition,
-            CALL_COUNT_NOT_ZERO_ERROR,
-            lambda: not self.total_call_count(nodes),
+            _CALL_COUNT_NOT_ZERO_ERROR,
+            lambda: not self._total_call_count(nodes),
         )
         self.report_by_round[name] = {
             "most": self.carrier.peak_calls,
@@ -340,18 +340,18 @@ class TrunkLimitRun:
             "seconds_to_0": round(time.monotonic() - wait_started_at, 1),
         }
 
-    def total_call_count(self, nodes: tuple[ClusterNode, ...]) -> int:
+    def _total_call_count(self, nodes: tuple[ClusterNode, ...]) -> int:
         """Return the gateway's cluster-wide number of calls as each of the `nodes` reports it,
         summed over those nodes.
         """
-        return sum(map(gateway_call_count, nodes))
+        return sum(map(_gateway_call_count, nodes))
 
     def wait_for_condition(self, failure_message: str, condition: Callable[[], bool]) -> None:
-        if not wait_until(condition, TEST_STEP_TIMEOUT_S, 0.05):
+        if not wait_until(condition, _TEST_STEP_TIMEOUT_S, 0.05):
             raise ServerFailed(f"{failure_message}: {[node.log[-2000:] for node in self.nodes]}")
 
 
-def gateway_call_count(node: ClusterNode) -> int:
+def _gateway_call_count(node: ClusterNode) -> int:
     """Return a node's cluster-wide count of calls on the gateway."""
     return int(node.ctl("gateway_list")["Gateways"][0]["calls"])
 
@@ -363,7 +363,7 @@ def gateway_quota(node: ClusterNode) -> int:
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[RoundReport, bool]:
     """Run the test and return the report and whether it passed."""
-    run = TrunkLimitRun(directory, args)
+    run = _TrunkLimitRun(directory, args)
     asyncio.run(run.run_test())
     report = {
         "seed": args.seed,

@@ -54,8 +54,8 @@ async def on_request(request):
 """
 SETTINGS = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\n'
 
-PartyFactory = Callable[[str], Party]
-FinishCallCallback = Callable[[], None]  # continues a call after the upgrade and ends it
+_PartyFactory = Callable[[str], Party]
+_FinishCallCallback = Callable[[], None]  # continues a call after the upgrade and ends it
 
 
 def _exchange_requests_and_hang_up(caller: Party, dialog: Dialog, callee: Party) -> None:
@@ -65,7 +65,7 @@ def _exchange_requests_and_hang_up(caller: Party, dialog: Dialog, callee: Party)
     caller.hang_up(dialog, callee)
 
 
-def _start_direct_call(party: PartyFactory) -> FinishCallCallback:
+def _start_direct_call(party: _PartyFactory) -> _FinishCallCallback:
     """Set up a call between two parties, and return a function that checks and ends it after the
     upgrade. The callee's name tells the policy whether to use topology hiding or B2BUA mode.
     """
@@ -75,7 +75,7 @@ def _start_direct_call(party: PartyFactory) -> FinishCallCallback:
     )
 
 
-def _call_and_refer(party: PartyFactory, target_user: str) -> tuple[Party, Dialog]:
+def _call_and_refer(party: _PartyFactory, target_user: str) -> tuple[Party, Dialog]:
     """Transfer a new call to `target_user`; return the transferee and its dialog."""
     transferee, transferor = party("transferee"), party("transferor")
     dialog, transferor_dialog = transferee.establish_call_with_party(transferor)
@@ -84,13 +84,13 @@ def _call_and_refer(party: PartyFactory, target_user: str) -> tuple[Party, Dialo
     return transferee, dialog
 
 
-def _start_transferred_call(party: PartyFactory) -> FinishCallCallback:
+def _start_transferred_call(party: _PartyFactory) -> _FinishCallCallback:
     """Complete a blind transfer, which leaves two dialogs bridged."""
     target = party("target")
     return partial(_exchange_requests_and_hang_up, *_call_and_refer(party, target.user), target)
 
 
-def _start_parked_call(party: PartyFactory) -> FinishCallCallback:
+def _start_parked_call(party: _PartyFactory) -> _FinishCallCallback:
     """Park a call; it is retrieved after the upgrade."""
     retriever = party("retriever")
     slot = f"slot-{retriever.user}"
@@ -104,7 +104,7 @@ def _start_parked_call(party: PartyFactory) -> FinishCallCallback:
     return retrieve_and_hang_up
 
 
-CALL_TYPES = {
+_CALL_TYPES = {
     "hidden": _start_direct_call,
     "b2bua": _start_direct_call,
     "transferred": _start_transferred_call,
@@ -149,7 +149,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 
         calls = {
             f"{kind}{number}": start(partial(register_party, f"{kind}{number}"))
-            for kind, start in CALL_TYPES.items()
+            for kind, start in _CALL_TYPES.items()
             for number in range(args.calls)
         }
         is_upgraded = _upgrade(server)

@@ -53,11 +53,11 @@ from workers.control.client import send_command
 
 LOCATION_CAPACITY = 20_000
 UPGRADE_TIMEOUT_S = 90.0
-OPTIONS_PING_INTERVAL_S = 0.004
-PING_TIMEOUT_S = 3.0
+_OPTIONS_PING_INTERVAL_S = 0.004
+_PING_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.02
 MAX_MEMORY_GROWTH_BYTES = 1 << 20
-BROKEN_VERSION_SOURCE_EDITS: TextReplacementByModule = {
+_BROKEN_VERSION_SOURCE_EDITS: TextReplacementByModule = {
     "control/process": ("asyncio.run(_serve(process_context))", "1 / 0")
 }
 MAX_OPEN_FILE_GROWTH = 20  # allowance for workers still draining at the end of a short run
@@ -95,7 +95,7 @@ class UpgradableServer(Sipherd):
         return {row["PID"]: row["Version"] for row in rows}
 
 
-class OptionsPinger:
+class _OptionsPinger:
     """Sends OPTIONS pings at a steady rate from many ports, without retransmission."""
 
     def __init__(self) -> None:
@@ -109,14 +109,14 @@ class OptionsPinger:
         self.sockets = [await SharedPhoneSocket.open(address) for _ in range(16)]
         number = 0
         while not self.is_stopped:
-            self.send_ping(self.sockets[number % len(self.sockets)], f"gap-{number}")
+            self._send_ping(self.sockets[number % len(self.sockets)], f"gap-{number}")
             number += 1
-            await asyncio.sleep(OPTIONS_PING_INTERVAL_S)
-        await asyncio.sleep(PING_TIMEOUT_S)
+            await asyncio.sleep(_OPTIONS_PING_INTERVAL_S)
+        await asyncio.sleep(_PING_TIMEOUT_S)
         for phone_socket in self.sockets:
             phone_socket.close()
 
-    def send_ping(self, phone_socket: SharedPhoneSocket, call_id: str) -> None:
+    def _send_ping(self, phone_socket: SharedPhoneSocket, call_id: str) -> None:
         """Send one ping and record its response time when the response arrives."""
         self.sent_at_by_call_id[call_id] = time.monotonic()
 
@@ -140,7 +140,7 @@ class OptionsPinger:
         )
 
 
-class UpgradeTestRun:
+class _UpgradeTestRun:
     """One run of the upgrade test: a server under traffic, its upgrades and the measurements."""
 
     def __init__(self, server: UpgradableServer, args: argparse.Namespace) -> None:
@@ -148,7 +148,7 @@ class UpgradeTestRun:
         slice_s = 4.0 if args.times > 5 else 1.5
         profile = TrafficProfile(args.phones, args.calls_per_second, args.rate, 2_000, slice_s)
         self.background_traffic = BackgroundTraffic(server, profile, random.Random(args.seed))
-        self.pinger = OptionsPinger()
+        self.pinger = _OptionsPinger()
         self.problems: list[str] = []
         # restarts of the process that each failing version breaks on purpose
         self.expected_restarts = 0
@@ -156,7 +156,7 @@ class UpgradeTestRun:
         self.longest_response_times_s: list[float] = []
         self.resource_samples: list[ResourceSample] = []
 
-    async def install_and_upgrade(
+    async def _install_and_upgrade(
         self, version: str, edits: TextReplacementByModule, outcome: str
     ) -> float:
         """Install a version, start the upgrade with SIGUSR2, and return the seconds until the text
@@ -173,12 +173,12 @@ class UpgradeTestRun:
             await asyncio.sleep(POLL_INTERVAL_S)
         return time.monotonic() - started_at
 
-    async def run_failing_upgrade(self, upgrade_number: int) -> None:
+    async def _run_failing_upgrade(self, upgrade_number: int) -> None:
         """Trigger a failing upgrade and wait until it has been rolled back."""
         old_versions = set(self.server.versions_by_pid().values())
-        restarts_before = self.count_restarts()
-        await self.install_and_upgrade(
-            f"{upgrade_number + 2}-failing", BROKEN_VERSION_SOURCE_EDITS, "upgrade failed"
+        restarts_before = self._count_restarts()
+        await self._install_and_upgrade(
+            f"{upgrade_number + 2}-failing", _BROKEN_VERSION_SOURCE_EDITS, "upgrade failed"
         )
         deadline = time.monotonic() + UPGRADE_TIMEOUT_S
         while (
@@ -188,9 +188,9 @@ class UpgradeTestRun:
                 self.problems.append(f"not rolled back: {self.server.versions_by_pid()}")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
-        self.expected_restarts += self.count_restarts() - restarts_before
+        self.expected_restarts += self._count_restarts() - restarts_before
 
-    def count_restarts(self) -> int:
+    def _count_restarts(self) -> int:
         """Return how many processes the supervisor has restarted so far."""
         return read_statistics(self.server, "sipherd:restarts")["sipherd:restarts"]
 
@@ -198,9 +198,9 @@ class UpgradeTestRun:
         """Upgrade once and check that all serving processes run the new version."""
         version, started_at = str(upgrade_number + 2), time.monotonic()
         if self.args.failing:
-            await self.run_failing_upgrade(upgrade_number)
+            await self._run_failing_upgrade(upgrade_number)
         self.upgrade_durations_s.append(
-            await self.install_and_upgrade(version, {}, f" upgraded version={version} ")
+            await self._install_and_upgrade(version, {}, f" upgraded version={version} ")
         )
         versions = list(self.server.versions_by_pid().values())
         if versions[0] != version or versions.count(version) < 3 + self.server.udp_worker_count:
@@ -208,7 +208,7 @@ class UpgradeTestRun:
         await asyncio.sleep(0.5)
         self.longest_response_times_s.append(self.pinger.longest_response_time(started_at))
 
-    async def keep_reloading(self) -> None:
+    async def _keep_reloading(self) -> None:
         """Send SIGHUP periodically, regardless of upgrades in progress."""
         while True:
             os.kill(self.server.pid, signal.SIGHUP)
@@ -218,7 +218,7 @@ class UpgradeTestRun:
         """Run all upgrades under load and let the traffic finish."""
         await self.background_traffic.open_sockets_and_register_callees()
         self.background_traffic.start()
-        reload_task = asyncio.ensure_future(self.keep_reloading()) if self.args.reloads else None
+        reload_task = asyncio.ensure_future(self._keep_reloading()) if self.args.reloads else None
         ping_task = asyncio.ensure_future(self.pinger.run((self.server.host, self.server.port)))
         await asyncio.sleep(1.0)
         for upgrade_number in range(self.args.times):
@@ -244,7 +244,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         server.installed_versions.install("1")
     started_at = time.monotonic()
     with server:
-        upgrades = UpgradeTestRun(server, args)
+        upgrades = _UpgradeTestRun(server, args)
         asyncio.run(upgrades.run())
         bindings = compare_bindings(upgrades.background_traffic, read_contacts_by_user(server))
         counter_names = ("upgrades", "reloads", "restarts", "receive_drops")

@@ -28,11 +28,11 @@ from loadtests.nodes.servers import Sipherd
 from loadtests.phones.load_generator import first_source_port_for_server, run_load_generator
 from loadtests.results.command import build_option_parser, run_and_report
 
-SYSTEMD_RESTART_DELAY_S = 0.1
-REGISTRATION_WAIT_S = 1.5  # time for the generator to register its phones
+_SYSTEMD_RESTART_DELAY_S = 0.1
+_REGISTRATION_WAIT_S = 1.5  # time for the generator to register its phones
 
 
-def read_contact_by_user(server: Sipherd) -> dict[str, str]:
+def _read_contact_by_user(server: Sipherd) -> dict[str, str]:
     """Return each user's contact, from `ul_dump`."""
     return {
         aor.partition("@")[0]: rows[0]["Contact"] if rows else ""
@@ -40,7 +40,7 @@ def read_contact_by_user(server: Sipherd) -> dict[str, str]:
     }
 
 
-def time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
+def _time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
     """Kill and restart the server, and return the seconds until it responds again. If `kill_mode`
     is "everything", all processes are killed and the time counts from the new start. Otherwise only
     the supervisor is killed, and the time counts from the kill.
@@ -52,12 +52,12 @@ def time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
     os.kill(server.pid, signal.SIGKILL)
     assert server.process is not None
     server.process.wait()
-    time.sleep(SYSTEMD_RESTART_DELAY_S)
+    time.sleep(_SYSTEMD_RESTART_DELAY_S)
     server.start()
     return time.monotonic() - killed_at
 
 
-def start_register_refreshes(
+def _start_register_refreshes(
     server: Sipherd, args: argparse.Namespace
 ) -> Future[dict[str, Any]] | None:
     """Start sending REGISTER refreshes in the background and return a future for the result; return
@@ -81,13 +81,13 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         cold_start_s = server.start()
         fill_result = run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
         generator_address = f"127.0.0.1:{first_source_port_for_server(server)}"
-        refresh_future = start_register_refreshes(server, args)
-        time.sleep(REGISTRATION_WAIT_S if refresh_future else 0.0)
-        restart_times = [time_kill_and_restart(server, args.how) for _ in range(args.times)]
+        refresh_future = _start_register_refreshes(server, args)
+        time.sleep(_REGISTRATION_WAIT_S if refresh_future else 0.0)
+        restart_times = [_time_kill_and_restart(server, args.how) for _ in range(args.times)]
         warm_start_s = max(restart_times)
         load_result = refresh_future.result() if refresh_future else {"gave_up": 0, "refused": 0}
         started_at = time.monotonic()
-        contact_by_user = read_contact_by_user(server)
+        contact_by_user = _read_contact_by_user(server)
         dump_seconds = time.monotonic() - started_at
         expected = {
             f"u{i}": f"sip:u{i}@{generator_address};transport=udp" for i in range(args.phones)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-QUANTILES = (0.5, 0.95, 0.99)
+_QUANTILES = (0.5, 0.95, 0.99)
 
 
 def percentile(sorted_values: list[float], quantile: float) -> float:
@@ -50,7 +50,7 @@ class Timeline:
         """Summarise the current second and append it to `stats_per_second`."""
         if self._latencies_ms:
             ordered = sorted(self._latencies_ms)
-            percentiles = tuple(percentile(ordered, quantile) for quantile in QUANTILES)
+            percentiles = tuple(percentile(ordered, quantile) for quantile in _QUANTILES)
             self.stats_per_second.append(
                 PerSecondStats(self._current_second, len(ordered), self._failure_count, percentiles)
             )
@@ -75,7 +75,7 @@ def draw_timeline(timeline: Timeline, path: Path, title: str) -> None:
         f"p{quantile * 100:.0f}": [
             second.latency_percentiles_ms[index] for second in timeline.stats_per_second
         ]
-        for index, quantile in enumerate(QUANTILES)
+        for index, quantile in enumerate(_QUANTILES)
     }
     panels = [
         ChartPanel(

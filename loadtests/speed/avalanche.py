@@ -28,8 +28,8 @@ from loadtests.phones.load_generator import compile_load_generator
 from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline
 from loadtests.results.command import build_option_parser, run_and_report
 
-CHARTED_EVENT_NAMES = ("challenged", "resent", "told_to_wait", "timed_out")
-SERVER_CONFIG_TEMPLATE = """
+_CHARTED_EVENT_NAMES = ("challenged", "resent", "told_to_wait", "timed_out")
+_SERVER_CONFIG_TEMPLATE = """
 [storage]
 urls = ["{url}"]
 mode = "{mode}"
@@ -41,11 +41,11 @@ nonces = {room}
 """
 
 
-def create_server_with_users(args: argparse.Namespace, directory: Path) -> Sipherd:
+def _create_server_with_users(args: argparse.Namespace, directory: Path) -> Sipherd:
     """Create a server whose database contains all users."""
     url = create_sqlite_subscribers(directory / "users.db", args.phones)
     capacity = int(args.phones * 1.25) + 1_000
-    settings = SERVER_CONFIG_TEMPLATE.format(url=url, mode=args.mode, room=capacity)
+    settings = _SERVER_CONFIG_TEMPLATE.format(url=url, mode=args.mode, room=capacity)
     return Sipherd(
         directory,
         capacity=capacity,
@@ -55,7 +55,9 @@ def create_server_with_users(args: argparse.Namespace, directory: Path) -> Siphe
     )
 
 
-def run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path) -> dict[str, Any]:
+def _run_avalanche(
+    server: Sipherd, args: argparse.Namespace, progress_file: Path
+) -> dict[str, Any]:
     """Run avalanche.c, print its progress, and return its result."""
     options = {
         "-t": f"{server.host}:{server.port}",
@@ -75,7 +77,7 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         while process.poll() is None:
             time.sleep(1.0 if args.within > 10 else 0.1)
-            if seconds := read_progress(progress_file):
+            if seconds := _read_progress(progress_file):
                 registered = sum(second["registered"] for second in seconds)
                 last = seconds[-1]
                 line = f"{last['at'] + 1:4} s: {registered} registered, p99 {last['p99_ms']:.1f} ms"
@@ -85,7 +87,7 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path
     return result
 
 
-def read_progress(progress_file: Path) -> list[dict[str, Any]]:
+def _read_progress(progress_file: Path) -> list[dict[str, Any]]:
     """Return the per-second statistics that avalanche.c has written so far, skipping an incomplete
     line.
     """
@@ -93,7 +95,7 @@ def read_progress(progress_file: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines if line.endswith("}")]
 
 
-def to_timeline(per_second_records: list[dict[str, Any]]) -> Timeline:
+def _to_timeline(per_second_records: list[dict[str, Any]]) -> Timeline:
     """Convert the per-second statistics of avalanche.c to a `Timeline` for the chart. Completed
     registrations are shown as the chart's successful operations.
     """
@@ -104,7 +106,7 @@ def to_timeline(per_second_records: list[dict[str, Any]]) -> Timeline:
                 second["registered"],
                 second["refused"],
                 (second["p50_ms"], second["p95_ms"], second["p99_ms"]),
-                {name.replace("_", " "): second[name] for name in CHARTED_EVENT_NAMES},
+                {name.replace("_", " "): second[name] for name in _CHARTED_EVENT_NAMES},
             )
             for second in per_second_records
         ]
@@ -113,11 +115,11 @@ def to_timeline(per_second_records: list[dict[str, Any]]) -> Timeline:
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server = create_server_with_users(args, directory)
+    server = _create_server_with_users(args, directory)
     path = directory / "course.json"
     with server:
         cpu_before = server.cpu_seconds_by_role()
-        result = run_avalanche(server, args, path)
+        result = _run_avalanche(server, args, path)
         cpu_used = {
             role: cpu - cpu_before[role] for role, cpu in server.cpu_seconds_by_role().items()
         }
@@ -148,11 +150,11 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     )
     if args.picture:
         title = f"{args.phones} phones with digest within {args.seconds:.0f} s"
-        draw_timeline(to_timeline(read_progress(path)), args.picture, title)
+        draw_timeline(_to_timeline(_read_progress(path)), args.picture, title)
     return report, passed
 
 
-def print_table(report: dict[str, Any]) -> None:
+def _print_table(report: dict[str, Any]) -> None:
     """Print the main results as a table."""
     rows = {
         "phones registered": f"{report['registered']} of {report['phones']}",
@@ -186,4 +188,4 @@ if __name__ == "__main__":
     parser.add_argument(
         "--picture", type=Path, help="PNG file for a chart of rate, latency and events"
     )
-    sys.exit(run_and_report(run, parser.parse_args(), print_table))
+    sys.exit(run_and_report(run, parser.parse_args(), _print_table))

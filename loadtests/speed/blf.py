@@ -32,14 +32,14 @@ from loadtests.results.charts import percentile
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
-MAX_NOTIFY_LATENCY_MS: Final = 1_000.0
-WATCHER_SOCKET_COUNT: Final = 64  # sockets shared by all watchers
+_MAX_NOTIFY_LATENCY_MS: Final = 1_000.0
+_WATCHER_SOCKET_COUNT: Final = 64  # sockets shared by all watchers
 REGISTER_BATCH_SIZE, SUBSCRIBE_BATCH_SIZE = 100, 1_000
-SUBSCRIBE_RETRY_INTERVAL_S: Final = 2.0
+_SUBSCRIBE_RETRY_INTERVAL_S: Final = 2.0
 BLF_CONVERGENCE_TIMEOUT_S: Final = 10.0
-RUN_TIMEOUT_S: Final = 110.0  # timeout of the whole run
+_RUN_TIMEOUT_S: Final = 110.0  # timeout of the whole run
 DIALOG_STATE_OF_IDLE_PHONE: Final = "terminated"
-DIALOG_STATE_PATTERN: Final = re.compile(r"<state>(\w+)<")
+_DIALOG_STATE_PATTERN: Final = re.compile(r"<state>(\w+)<")
 
 
 async def wait_for_condition(condition: Callable[[], object], seconds: float) -> None:
@@ -113,17 +113,17 @@ class BlfRun:
     async def run_phases(self) -> None:
         """Run the calls without watchers and then with watchers."""
         await self.register()
-        self.cpu_ms_per_call["unwatched"] = await self.measure_call_cpu_time()
+        self.cpu_ms_per_call["unwatched"] = await self._measure_call_cpu_time()
         started_at = time.monotonic()
         await self.subscribe()
         self.subscribe_duration_s = time.monotonic() - started_at
         await asyncio.sleep(MIN_NOTIFY_INTERVAL_S)
-        self.cpu_ms_per_call["watched"] = await self.measure_call_cpu_time()
+        self.cpu_ms_per_call["watched"] = await self._measure_call_cpu_time()
 
     async def register(self) -> None:
         """Register all phones, with one socket for the callers and one for the callees."""
         self.phone_socket = await SharedPhoneSocket.open(self.server_address, self.local_host)
-        self.callee = RingingCallee(
+        self.callee = _RingingCallee(
             self, await SharedPhoneSocket.open(self.server_address, self.local_host)
         )
         sockets = (self.phone_socket, self.callee.phone_socket)
@@ -143,7 +143,7 @@ class BlfRun:
         states = self.blf_tracker.state_by_watcher
         sockets = [
             await SharedPhoneSocket.open(self.server_address, self.local_host)
-            for _ in range(WATCHER_SOCKET_COUNT)
+            for _ in range(_WATCHER_SOCKET_COUNT)
         ]
         for phone_socket in sockets:
             phone_socket.default_handler = partial(self.on_notify, phone_socket)
@@ -151,13 +151,13 @@ class BlfRun:
             batch = range(first, min(first + SUBSCRIBE_BATCH_SIZE, len(states)))
             while missing := [watcher for watcher in batch if not states[watcher]]:
                 for watcher in missing:
-                    phone_socket = sockets[watcher % WATCHER_SOCKET_COUNT]
+                    phone_socket = sockets[watcher % _WATCHER_SOCKET_COUNT]
                     phone_socket.send(
-                        build_subscribe(watcher, watcher // self.args.watchers, phone_socket)
+                        _build_subscribe(watcher, watcher // self.args.watchers, phone_socket)
                     )
                 await wait_for_condition(
                     lambda batch=batch: all(states[batch.start : batch.stop]),
-                    SUBSCRIBE_RETRY_INTERVAL_S,
+                    _SUBSCRIBE_RETRY_INTERVAL_S,
                 )
 
     def on_notify(self, phone_socket: SharedPhoneSocket, packet: Packet) -> None:
@@ -166,10 +166,10 @@ class BlfRun:
             phone_socket.send(build_response(phone_socket, packet, "200 OK", ""))
             watcher = int(packet.get("call-id").removeprefix("lamp-"))
             self.blf_tracker.record_notified_state(
-                watcher, DIALOG_STATE_PATTERN.findall(packet.body)[0]
+                watcher, _DIALOG_STATE_PATTERN.findall(packet.body)[0]
             )
 
-    async def measure_call_cpu_time(self) -> dict[str, float]:
+    async def _measure_call_cpu_time(self) -> dict[str, float]:
         """Make the calls and return the CPU time per call in milliseconds, by process role."""
         cpu_before = self.server.cpu_seconds_by_role()
         calls = round(self.args.rate * self.args.seconds)
@@ -189,19 +189,19 @@ class BlfRun:
         while should_continue(len(tasks)):
             await asyncio.sleep(started_at + len(tasks) / self.args.rate - time.monotonic())
             await wait_for_condition(lambda: self.idle_phone_pairs, BLF_CONVERGENCE_TIMEOUT_S)
-            tasks.append(asyncio.create_task(self.make_one_call(self.idle_phone_pairs.popleft())))
+            tasks.append(asyncio.create_task(self._make_one_call(self.idle_phone_pairs.popleft())))
         await asyncio.gather(*tasks)
         await wait_for_condition(
             lambda: not self.blf_tracker.phones_with_stale_blf, BLF_CONVERGENCE_TIMEOUT_S
         )
 
-    async def make_one_call(self, pair: int) -> None:
+    async def _make_one_call(self, pair: int) -> None:
         """Make one call between a pair of idle phones."""
-        await WatchedCall(self, pair).run()
+        await _WatchedCall(self, pair).run()
         self.idle_phone_pairs.append(pair)
 
 
-def build_subscribe(watcher: int, phone: int, phone_socket: SharedPhoneSocket) -> str:
+def _build_subscribe(watcher: int, phone: int, phone_socket: SharedPhoneSocket) -> str:
     """Build the SUBSCRIBE of one watcher."""
     uri = f"sip:u{phone}@{DOMAIN}"
     names = (f"<sip:w{watcher}@{DOMAIN}>;tag=w{watcher}", f"<{uri}>")
@@ -211,7 +211,7 @@ def build_subscribe(watcher: int, phone: int, phone_socket: SharedPhoneSocket) -
     return build_request(phone_socket, "SUBSCRIBE", uri, f"lamp-{watcher}", 1, *names, extra)
 
 
-class RingingCallee(Callee):
+class _RingingCallee(Callee):
     """The simulated callee of the BLF benchmark, which lets each call ring and then answers it.
     Half of the phones only receive calls, and this one object simulates all of them.
     """
@@ -228,7 +228,7 @@ class RingingCallee(Callee):
         await self.send_final_response(call)
 
 
-class WatchedCall(OutgoingCall):
+class _WatchedCall(OutgoingCall):
     """A call between two phones that have BLF watchers; the caller hangs up."""
 
     def __init__(self, run: BlfRun, phone: int) -> None:
@@ -256,9 +256,9 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
     with Sipherd(directory, capacity=2 * args.phones, settings=settings) as server:
         run = BlfRun(server, args)
         try:
-            asyncio.run(asyncio.wait_for(run.run_phases(), RUN_TIMEOUT_S))
+            asyncio.run(asyncio.wait_for(run.run_phases(), _RUN_TIMEOUT_S))
         except TimeoutError:
-            run.traffic_counters.failures.append(f"not ready after {RUN_TIMEOUT_S:.0f} s")
+            run.traffic_counters.failures.append(f"not ready after {_RUN_TIMEOUT_S:.0f} s")
     blf_tracker = run.blf_tracker
     latencies = sorted(blf_tracker.latencies_ms) or [0.0]
     non_idle_count = sum(
@@ -280,7 +280,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         "lit": non_idle_count,
         "failures": failures[:10],
     }
-    passed = latencies[-1] <= MAX_NOTIFY_LATENCY_MS and not (
+    passed = latencies[-1] <= _MAX_NOTIFY_LATENCY_MS and not (
         non_idle_count
         or blf_tracker.changes_before_all_notified_count
         or blf_tracker.phones_with_stale_blf

@@ -27,15 +27,15 @@ from proxy.shm.event_ring import bucket_for_search_key
 from proxy.shm.history import EventKind, History, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
-MAX_HEALTH_CHECK_LATENCY_MS: Final = 100.0
-MAX_HISTORY_QUERY_LATENCY_MS: Final = 50.0
-EVENT_HISTORY_FILE_BYTES: Final = 64 << 20
-EVENTS_TO_PREFILL_HISTORY: Final = 450_000  # more than the history can hold
-HISTORY_QUERY_COUNT: Final = 20
-UL_DUMP_REQUEST: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
+_MAX_HEALTH_CHECK_LATENCY_MS: Final = 100.0
+_MAX_HISTORY_QUERY_LATENCY_MS: Final = 50.0
+_EVENT_HISTORY_FILE_BYTES: Final = 64 << 20
+_EVENTS_TO_PREFILL_HISTORY: Final = 450_000  # more than the history can hold
+_HISTORY_QUERY_COUNT: Final = 20
+_UL_DUMP_REQUEST: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
 
 
-def timed_request(port: int, method: str, path: str, body: str | None = None) -> tuple[float, int]:
+def _timed_request(port: int, method: str, path: str, body: str | None = None) -> tuple[float, int]:
     """Make an HTTP request and return its duration in milliseconds and the body size."""
     started_at = time.perf_counter()
     client = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
@@ -44,13 +44,13 @@ def timed_request(port: int, method: str, path: str, body: str | None = None) ->
     return (time.perf_counter() - started_at) * 1_000, size
 
 
-def create_prefilled_event_history(path: Path, phones: int) -> None:
+def _create_prefilled_event_history(path: Path, phones: int) -> None:
     """Create an event history file at `path` and fill it with made-up calls between `phones` users,
     so that history queries have a realistic amount of data to search.
     """
-    history = History.create(str(path), EVENT_HISTORY_FILE_BYTES)
-    now = time.time_ns() // 1_000_000 - EVENTS_TO_PREFILL_HISTORY
-    for number in range(EVENTS_TO_PREFILL_HISTORY):
+    history = History.create(str(path), _EVENT_HISTORY_FILE_BYTES)
+    now = time.time_ns() // 1_000_000 - _EVENTS_TO_PREFILL_HISTORY
+    for number in range(_EVENTS_TO_PREFILL_HISTORY):
         caller, callee = (b"u%d@example.com" % (item % phones) for item in (number, number * 7))
         names = (caller, callee, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
         event = HistoryEvent(
@@ -65,9 +65,9 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     metrics_port, control_port = free_port(), free_port()
     settings = f'[metrics]\nlisten = "127.0.0.1:{metrics_port}"\n'
     settings += f'[control]\nhttp = "127.0.0.1:{control_port}"\n'
-    settings += f"history_bytes = {EVENT_HISTORY_FILE_BYTES}\n"
+    settings += f"history_bytes = {_EVENT_HISTORY_FILE_BYTES}\n"
     server = Sipherd(directory, capacity=args.phones, settings=settings)
-    create_prefilled_event_history(server.runtime_dir / EVENT_HISTORY_FILE, args.phones)
+    _create_prefilled_event_history(server.runtime_dir / EVENT_HISTORY_FILE, args.phones)
     with server:
         run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
         deadline = time.monotonic() + args.seconds
@@ -75,12 +75,12 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
         def repeat(port: int, pause_s: float, *request: str) -> list[tuple[float, int]]:
             results = []
             while time.monotonic() < deadline:
-                results.append(timed_request(port, *request))
+                results.append(_timed_request(port, *request))
                 time.sleep(pause_s)
             return results
 
         with ThreadPoolExecutor(args.pages + 3) as threads:
-            dumps = threads.submit(repeat, control_port, 0.0, "POST", "/mi", UL_DUMP_REQUEST)
+            dumps = threads.submit(repeat, control_port, 0.0, "POST", "/mi", _UL_DUMP_REQUEST)
             scrapes = threads.submit(repeat, metrics_port, 0.5, "GET", "/metrics")
             pages = [
                 threads.submit(repeat, control_port, 2.0, "GET", f"/?q=u{number}")
@@ -90,7 +90,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
         health_ms = [item for item, _ in health.result()]
         page_ms = [item for page in pages for item, _ in page.result()]
         history_ms = []
-        for number in range(HISTORY_QUERY_COUNT):
+        for number in range(_HISTORY_QUERY_COUNT):
             started_at = time.perf_counter()
             assert server.ctl("history", about=f"u{number}")["events"]
             history_ms.append((time.perf_counter() - started_at) * 1_000)
@@ -104,9 +104,9 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
             "history_ms": round(max(history_ms), 1),
             "scrape_ms": round(statistics.median(item for item, _ in scrapes.result()), 1),
         }
-    return report, max(health_ms) <= MAX_HEALTH_CHECK_LATENCY_MS and max(
+    return report, max(health_ms) <= _MAX_HEALTH_CHECK_LATENCY_MS and max(
         history_ms
-    ) <= MAX_HISTORY_QUERY_LATENCY_MS
+    ) <= _MAX_HISTORY_QUERY_LATENCY_MS
 
 
 if __name__ == "__main__":

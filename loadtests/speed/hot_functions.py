@@ -20,23 +20,23 @@ from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import build_option_parser
 from loadtests.speed.instructions import mangle_module_name, module_of_symbol, run_profiler
 
-HOT_FUNCTIONS_FILE = PROJECT_ROOT / "proxy/hot_functions.txt"
-OUTPUT_FILE_HEADER_COMMENT = (
+_HOT_FUNCTIONS_FILE = PROJECT_ROOT / "proxy/hot_functions.txt"
+_OUTPUT_FILE_HEADER_COMMENT = (
     "# Module and linker pattern of each hot function. Written by loadtests.speed.hot_functions.\n"
 )
 # Each operation adds the functions that the earlier ones have not used.
-PROFILED_OPERATIONS = (
+_PROFILED_OPERATIONS = (
     *("register", "call@2", "yealink", "digest", "tracked", "trunk", "provider-carrier"),
     *("provider-phone", "media", "hidden", "tcp-call"),
 )
 # Modules of which the profiled operations run only a part of what a real worker runs.
-MODULES_WITH_ALL_FUNCTIONS_HOT = ("workers.udp.event_loop", "workers.udp.datagrams")
-CallersBySymbol = dict[str, set[str]]  # the symbols that have called each symbol
+_MODULES_WITH_ALL_FUNCTIONS_HOT = ("workers.udp.event_loop", "workers.udp.datagrams")
+_CallersBySymbol = dict[str, set[str]]  # the symbols that have called each symbol
 
 
-def read_callers(profile: Path) -> CallersBySymbol:
+def _read_callers(profile: Path) -> _CallersBySymbol:
     """Return the call graph of a Callgrind profile."""
-    callers: CallersBySymbol = collections.defaultdict(set)
+    callers: _CallersBySymbol = collections.defaultdict(set)
     caller = ""
     for line in profile.open():
         key, _, value = line.rstrip().partition("=")
@@ -47,16 +47,16 @@ def read_callers(profile: Path) -> CallersBySymbol:
     return callers
 
 
-def count_symbol_definitions() -> collections.Counter[str]:
+def _count_symbol_definitions() -> collections.Counter[str]:
     """Return how many compiled modules define each function."""
     files = [*PROJECT_ROOT.glob("proxy/**/*.so"), *PROJECT_ROOT.glob("workers/**/*.so")]
     symbols = subprocess.check_output(["nm", "--defined-only", *files], text=True)
     return collections.Counter(re.findall(r"(?m) [tT] (\S+)$", symbols))
 
 
-def find_modules_that_ran_c_function(
+def _find_modules_that_ran_c_function(
     symbol: str,
-    callers: CallersBySymbol,
+    callers: _CallersBySymbol,
     definitions: collections.Counter[str],
     seen: Collection[str] = (),
 ) -> set[str]:
@@ -72,7 +72,7 @@ def find_modules_that_ran_c_function(
     if module and definitions[symbol] == 1:
         return {module}
     module_sets = [
-        find_modules_that_ran_c_function(caller, callers, definitions, {*seen, symbol})
+        _find_modules_that_ran_c_function(caller, callers, definitions, {*seen, symbol})
         for caller in callers[symbol]
     ]
     return set().union(*module_sets) or {"proxy.shared_code"}
@@ -90,18 +90,18 @@ def linker_glob_for_symbol(module: str, symbol: str) -> str:
 
 def main() -> None:
     build_option_parser(__doc__).parse_args()
-    definitions = count_symbol_definitions()
-    lines = dict.fromkeys(f"{module} __pyx_f_*\n" for module in MODULES_WITH_ALL_FUNCTIONS_HOT)
+    definitions = _count_symbol_definitions()
+    lines = dict.fromkeys(f"{module} __pyx_f_*\n" for module in _MODULES_WITH_ALL_FUNCTIONS_HOT)
     with tempfile.TemporaryDirectory() as directory:
-        for profile in run_profiler(PROFILED_OPERATIONS, 1, Path(directory)).values():
-            callers = read_callers(profile)
+        for profile in run_profiler(_PROFILED_OPERATIONS, 1, Path(directory)).values():
+            callers = _read_callers(profile)
             entries = [
                 f"{module} {linker_glob_for_symbol(module, symbol)}\n"
                 for symbol in list(callers)
-                for module in find_modules_that_ran_c_function(symbol, callers, definitions)
+                for module in _find_modules_that_ran_c_function(symbol, callers, definitions)
             ]
             lines |= dict.fromkeys(sorted(entries))
-    HOT_FUNCTIONS_FILE.write_text(OUTPUT_FILE_HEADER_COMMENT + "".join(lines))
+    _HOT_FUNCTIONS_FILE.write_text(_OUTPUT_FILE_HEADER_COMMENT + "".join(lines))
     print(f"{len(lines)} functions")
 
 

@@ -22,11 +22,11 @@ from loadtests.nodes.servers import Server, Sipherd
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 MAX_CPU_PERCENT: Final = 0.5  # percent of one CPU
-STARTUP_WAIT_S: Final = 10.0  # time for the nodes to connect and finish their startup work
+_STARTUP_WAIT_S: Final = 10.0  # time for the nodes to connect and finish their startup work
 DIALOG_SETTINGS: Final = "[dialog]\nenabled = true\n"
 
 
-def cpu_seconds_by_process(server: Server) -> Counter[str]:
+def _cpu_seconds_by_process(server: Server) -> Counter[str]:
     """Return the CPU time of each process by its title."""
     pids = processes.process_tree_pids(server.pid)
     return Counter(
@@ -46,10 +46,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     with ExitStack() as stack:
         for node in nodes:
             stack.enter_context(node)
-        time.sleep(STARTUP_WAIT_S)
-        cpu_before, started_at = cpu_seconds_by_process(nodes[0]), time.monotonic()
+        time.sleep(_STARTUP_WAIT_S)
+        cpu_before, started_at = _cpu_seconds_by_process(nodes[0]), time.monotonic()
         time.sleep(args.seconds)
-        cpu_after, elapsed_s = cpu_seconds_by_process(nodes[0]), time.monotonic() - started_at
+        cpu_after, elapsed_s = _cpu_seconds_by_process(nodes[0]), time.monotonic() - started_at
     percentages = {
         name: 100 * (cpu_after[name] - cpu_before[name]) / elapsed_s for name in cpu_after
     }

@@ -47,25 +47,25 @@ BENCHMARK_OPERATIONS = (
     "tracked",
     *REGISTER_TEMPLATE_BY_VENDOR,
 )
-BENCHMARKS_WITH_TOPOLOGY_HIDING = (
+_BENCHMARKS_WITH_TOPOLOGY_HIDING = (
     "hidden",
     "between",
 )  # calls with topology hiding and in B2BUA mode
-BENCHMARKS_WITH_SMALL_BATCHES = (
+_BENCHMARKS_WITH_SMALL_BATCHES = (
     "call@8",
     "call@2",
 )  # smaller batches, as on a lightly loaded server
-BENCHMARKS_OVER_TCP_OR_TLS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
-OPERATIONS_PER_BATCH = 32  # operations per batch, unless the name has an @ suffix
+_BENCHMARKS_OVER_TCP_OR_TLS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
+_OPERATIONS_PER_BATCH = 32  # operations per batch, unless the name has an @ suffix
 PROFILED_BATCH_COUNT = 6  # counted batches
-VALGRIND_COMMAND = (
+_VALGRIND_COMMAND = (
     *("valgrind", "--tool=callgrind", "--instr-atstart=no", "--collect-atstart=no"),
     *("--compress-strings=no", "--compress-pos=no"),
 )
 SIPHERD_PACKAGES = ("proxy", "workers")
-CYTHON_SYMBOL_PREFIX = re.compile(r"^__pyx_(?:f|pf|gb)_\d+(?:proxy|workers)_")
-ProfiledFunction = tuple[str, str]  # module, name
-CostByFunction = collections.Counter[ProfiledFunction]
+_CYTHON_SYMBOL_PREFIX = re.compile(r"^__pyx_(?:f|pf|gb)_\d+(?:proxy|workers)_")
+_ProfiledFunction = tuple[str, str]  # module, name
+_CostByFunction = collections.Counter[_ProfiledFunction]
 
 
 def run_profiler(
@@ -74,11 +74,11 @@ def run_profiler(
     """Run the benchmark operations under Valgrind, and return the profile file of each.
     `env_padding_bytes` enlarges the environment, to vary the memory layout between runs.
     """
-    command = [*VALGRIND_COMMAND, f"--callgrind-out-file={directory}/%p", sys.executable]
+    command = [*_VALGRIND_COMMAND, f"--callgrind-out-file={directory}/%p", sys.executable]
     argv = [
         "-m",
         "loadtests.nodes.counted_streams",
-        str(OPERATIONS_PER_BATCH),
+        str(_OPERATIONS_PER_BATCH),
         str(batch_count),
         *operations,
     ]
@@ -95,7 +95,7 @@ def run_profiler(
     return {item: directory / f"{pid}.1" for item, pid in zip(operations, processes, strict=True)}
 
 
-def collect_lowest_cost_profiles(
+def _collect_lowest_cost_profiles(
     operations: Sequence[str], runs: int, directory: Path
 ) -> dict[str, Path]:
     """Profile the operations `runs` times, and return for each the profile file with the lowest
@@ -114,7 +114,7 @@ def collect_lowest_cost_profiles(
 def instructions_per_operation(profile: Path, batch_count: int = PROFILED_BATCH_COUNT) -> int:
     """Return the number of instructions per operation in a profile."""
     total = re.findall(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)[0]
-    return int(total) // OPERATIONS_PER_BATCH // batch_count
+    return int(total) // _OPERATIONS_PER_BATCH // batch_count
 
 
 def mangle_module_name(module: str) -> str:
@@ -141,20 +141,20 @@ def module_of_symbol(symbol: str) -> str:
     return next((name for mangled, name in compiled_modules().items() if mangled in symbol), "")
 
 
-def iter_profile_line_costs(
+def _iter_profile_line_costs(
     profile: Path, inclusive: bool
-) -> Iterator[tuple[ProfiledFunction, int]]:
+) -> Iterator[tuple[_ProfiledFunction, int]]:
     """Yield the instruction count of each line of a Callgrind profile, with its function. The cost
     of callees is included only if `inclusive` is set.
     """
-    function: ProfiledFunction = ("", "")
+    function: _ProfiledFunction = ("", "")
     library, is_call = "", False
     for text in profile.open():
         key, _, value = text.rstrip().partition("=")
         if key == "ob":
             library = value.rsplit("/", 1)[-1]
         elif key == "fn":
-            function = (module_of_symbol(value) or library, CYTHON_SYMBOL_PREFIX.sub("", value))
+            function = (module_of_symbol(value) or library, _CYTHON_SYMBOL_PREFIX.sub("", value))
         elif key == "calls":
             is_call = True
         elif text[:1].isdigit():
@@ -163,20 +163,23 @@ def iter_profile_line_costs(
             is_call = False
 
 
-def cost_by_function(profile: Path, inclusive: bool = False) -> CostByFunction:
+def _cost_by_function(profile: Path, inclusive: bool = False) -> _CostByFunction:
     """Return the instructions per benchmark operation that each function executes; with
     `inclusive`, those of the functions that it calls are counted too.
     """
-    costs: CostByFunction = collections.Counter()
-    for function, cost in iter_profile_line_costs(profile, inclusive):
+    costs: _CostByFunction = collections.Counter()
+    for function, cost in _iter_profile_line_costs(profile, inclusive):
         if not inclusive or function[0].startswith(SIPHERD_PACKAGES):
             costs[function] += cost
     return collections.Counter(
-        {item: cost // OPERATIONS_PER_BATCH // PROFILED_BATCH_COUNT for item, cost in costs.items()}
+        {
+            item: cost // _OPERATIONS_PER_BATCH // PROFILED_BATCH_COUNT
+            for item, cost in costs.items()
+        }
     )
 
 
-class PythonCallCounter(ValgrindInstructionCounter):
+class _PythonCallCounter(ValgrindInstructionCounter):
     """Counts calls of sipherd's uncompiled Python functions during the measured parts of a
     benchmark.
     """
@@ -212,7 +215,7 @@ def count_uncompiled_function_calls(
     """
     kind = NodeBenchmark if operation in CALL_SCENARIOS_BY_BENCHMARK_NAME else WorkerBenchmark
     benchmark = kind(directory, operation, batch_size)
-    counter = benchmark.valgrind_counter = PythonCallCounter()
+    counter = benchmark.valgrind_counter = _PythonCallCounter()
     try:
         run_batches(benchmark, operation, 2)
     finally:
@@ -221,8 +224,8 @@ def count_uncompiled_function_calls(
     return {name: count / 2 / batch_size for name, count in counter.call_counts.most_common()}
 
 
-def sum_costs_by_label(
-    costs: CostByFunction, label: Callable[[ProfiledFunction], str]
+def _sum_costs_by_label(
+    costs: _CostByFunction, label: Callable[[_ProfiledFunction], str]
 ) -> collections.Counter[str]:
     """Group the profiled functions by the result of `label`, and return the total instruction count
     of each group.
@@ -233,14 +236,14 @@ def sum_costs_by_label(
     return totals
 
 
-def print_uncompiled_function_calls(operations: Sequence[str], rows: int) -> None:
+def _print_uncompiled_function_calls(operations: Sequence[str], rows: int) -> None:
     """Print, for each benchmark operation, the most frequently called functions that are not
     compiled with Cython.
     """
     for operation in operations:
         with tempfile.TemporaryDirectory() as directory:
             calls = count_uncompiled_function_calls(
-                operation, Path(directory), OPERATIONS_PER_BATCH
+                operation, Path(directory), _OPERATIONS_PER_BATCH
             )
         print(f"{operation}: {sum(calls.values()):.1f} interpreted calls")
         for name, count in list(calls.items())[:rows]:
@@ -257,9 +260,9 @@ def main() -> None:
             (
                 *CALL_SCENARIOS_BY_BENCHMARK_NAME,
                 *BENCHMARK_OPERATIONS,
-                *BENCHMARKS_WITH_TOPOLOGY_HIDING,
-                *BENCHMARKS_WITH_SMALL_BATCHES,
-                *BENCHMARKS_OVER_TCP_OR_TLS,
+                *_BENCHMARKS_WITH_TOPOLOGY_HIDING,
+                *_BENCHMARKS_WITH_SMALL_BATCHES,
+                *_BENCHMARKS_OVER_TCP_OR_TLS,
             )
         ),
         help="comma-separated operations",
@@ -268,20 +271,20 @@ def main() -> None:
     parser.add_argument("--by", choices=views, help="also show a profile")
     args = parser.parse_args()
     if args.by == "interpreted":
-        print_uncompiled_function_calls(args.only.split(","), args.top)
+        _print_uncompiled_function_calls(args.only.split(","), args.top)
         return
     if not shutil.which("valgrind"):
         raise SystemExit("valgrind is missing: apt-get install valgrind")
     result = {}
     with tempfile.TemporaryDirectory() as directory:
-        profiles = collect_lowest_cost_profiles(args.only.split(","), args.runs, Path(directory))
+        profiles = _collect_lowest_cost_profiles(args.only.split(","), args.runs, Path(directory))
         for operation, profile in profiles.items():
             result[operation] = instructions_per_operation(profile)
             print(f"{operation}: {result[operation]:,} instructions")
             if args.by:
                 label = (lambda function: function[0]) if args.by == "module" else ": ".join
-                costs = cost_by_function(profile, inclusive=args.by == "inclusive")
-                for name, cost in sum_costs_by_label(costs, label).most_common(args.top):
+                costs = _cost_by_function(profile, inclusive=args.by == "inclusive")
+                for name, cost in _sum_costs_by_label(costs, label).most_common(args.top):
                     print(f"  {cost:9,}  {name}")
     print(json.dumps(result))
 

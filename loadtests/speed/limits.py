@@ -27,12 +27,12 @@ from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import REQUEST_ADMITTED, RateLimitTable
 
-OFFERED_LOAD_MULTIPLIERS = (1, 2, 10)
-RATE_LIMIT_INTERVAL_MS = 1_000
-RATE_LIMIT_WINDOW_SETTINGS = PipeTiming(
-    RATE_LIMIT_INTERVAL_MS, RATE_LIMIT_INTERVAL_MS, 20, is_limit_per_interval_not_second=True
+_OFFERED_LOAD_MULTIPLIERS = (1, 2, 10)
+_RATE_LIMIT_INTERVAL_MS = 1_000
+_RATE_LIMIT_WINDOW_SETTINGS = PipeTiming(
+    _RATE_LIMIT_INTERVAL_MS, _RATE_LIMIT_INTERVAL_MS, 20, is_limit_per_interval_not_second=True
 )
-RATE_LIMIT_CHECKS_TO_TIME = 200_000
+_RATE_LIMIT_CHECKS_TO_TIME = 200_000
 
 
 def now_ms() -> int:
@@ -40,7 +40,7 @@ def now_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-def offer_load_to_rate_limiter(
+def _offer_load_to_rate_limiter(
     pipes: RateLimitTable, algorithm: int, limit: int, rate: float, until_ms: int, log: Path
 ) -> None:
     """Call the rate limiter `rate` times per millisecond, and write the times of the admitted
@@ -58,7 +58,7 @@ def offer_load_to_rate_limiter(
     log.write_bytes(bytes(admitted))
 
 
-def feed_load_samples(pipes: RateLimitTable, load_factor: int, until_ms: int) -> None:
+def _feed_load_samples(pipes: RateLimitTable, load_factor: int, until_ms: int) -> None:
     """Give the rate limiter a simulated CPU load and receive queue size five times per second. The
     FEEDBACK and NETWORK algorithms need these samples, which a real server measures.
     """
@@ -72,34 +72,34 @@ def feed_load_samples(pipes: RateLimitTable, load_factor: int, until_ms: int) ->
         time.sleep(0.2)
 
 
-def measure_algorithm_at_load(
+def _measure_algorithm_at_load(
     algorithm: int, load_factor: int, arguments: argparse.Namespace, directory: Path
 ) -> bool:
     """Measure one rate limit algorithm at one load, print the result, and return True if the limit
     was never exceeded.
     """
-    pipes = RateLimitTable.create(None, 16, RATE_LIMIT_WINDOW_SETTINGS, seed=7)
+    pipes = RateLimitTable.create(None, 16, _RATE_LIMIT_WINDOW_SETTINGS, seed=7)
     limit = {algorithms.ALGORITHM_NETWORK_LOAD: 5_000, algorithms.ALGORITHM_CPU_FEEDBACK: 10}.get(
         algorithm, arguments.limit
     )
     until_ms = now_ms() + arguments.seconds * 1_000
-    rate = arguments.limit * load_factor / RATE_LIMIT_INTERVAL_MS / arguments.workers
+    rate = arguments.limit * load_factor / _RATE_LIMIT_INTERVAL_MS / arguments.workers
     logs = [
         directory / f"{algorithm}-{load_factor}-{number}" for number in range(arguments.workers)
     ]
     children = []
     for log in logs:
         if not (pid := os.fork()):
-            offer_load_to_rate_limiter(pipes, algorithm, limit, rate, until_ms, log)
+            _offer_load_to_rate_limiter(pipes, algorithm, limit, rate, until_ms, log)
             os._exit(0)
         children.append(pid)
-    feed_load_samples(pipes, load_factor, until_ms)
+    _feed_load_samples(pipes, load_factor, until_ms)
     for pid in children:
         os.waitpid(pid, 0)
     admitted_at = sorted(m for log in logs for (m,) in struct.iter_unpack("=Q", log.read_bytes()))
     offered = arguments.limit * load_factor * arguments.seconds
     peak = max(
-        Counter(time_ms // RATE_LIMIT_INTERVAL_MS for time_ms in admitted_at).values(), default=0
+        Counter(time_ms // _RATE_LIMIT_INTERVAL_MS for time_ms in admitted_at).values(), default=0
     )
     print(
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {load_factor:3}x offered {offered:7} admitted "
@@ -113,24 +113,24 @@ def measure_algorithm_at_load(
     }
 
 
-def describe_rate_check_cost(algorithm: int) -> str:
+def _describe_rate_check_cost(algorithm: int) -> str:
     """Measure and describe how many nanoseconds one rate limit check takes when it admits and when
     it rejects a request.
     """
-    pipes = RateLimitTable.create(None, 16, RATE_LIMIT_WINDOW_SETTINGS, seed=7)
+    pipes = RateLimitTable.create(None, 16, _RATE_LIMIT_WINDOW_SETTINGS, seed=7)
     descriptions = []
     for limit in (2**31 - 1, 0):
         start_ns = time.perf_counter_ns()
-        for _ in range(RATE_LIMIT_CHECKS_TO_TIME):
+        for _ in range(_RATE_LIMIT_CHECKS_TO_TIME):
             pipes.check_request(b"load", limit, algorithm, 1_000_000)
-        descriptions.append((time.perf_counter_ns() - start_ns) / RATE_LIMIT_CHECKS_TO_TIME)
+        descriptions.append((time.perf_counter_ns() - start_ns) / _RATE_LIMIT_CHECKS_TO_TIME)
     return (
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {descriptions[0]:4.0f} ns to admit, "
         f"{descriptions[1]:4.0f} ns to reject"
     )
 
 
-def describe_flood_guard_cost() -> str:
+def _describe_flood_guard_cost() -> str:
     """Measure and describe the flood protection's time per datagram for one source, many sources
     and banned sources.
     """
@@ -142,9 +142,9 @@ def describe_flood_guard_cost() -> str:
         if is_banned:
             sources.ban(first_source, 2_000_000)
         start_ns = time.perf_counter_ns()
-        for number in range(RATE_LIMIT_CHECKS_TO_TIME):
+        for number in range(_RATE_LIMIT_CHECKS_TO_TIME):
             sources.count_datagram(first_source + number % source_count, 1_000_000)
-        descriptions.append((time.perf_counter_ns() - start_ns) / RATE_LIMIT_CHECKS_TO_TIME)
+        descriptions.append((time.perf_counter_ns() - start_ns) / _RATE_LIMIT_CHECKS_TO_TIME)
     return "flood guard {:.0f} ns one source, {:.0f} ns of 10,000 sources, {:.0f} ns banned".format(
         *descriptions
     )
@@ -158,13 +158,13 @@ def main() -> int:
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         results = [
-            measure_algorithm_at_load(algorithm, load_factor, arguments, Path(directory))
+            _measure_algorithm_at_load(algorithm, load_factor, arguments, Path(directory))
             for algorithm in range(len(algorithms.ALGORITHM_NAMES))
-            for load_factor in OFFERED_LOAD_MULTIPLIERS
+            for load_factor in _OFFERED_LOAD_MULTIPLIERS
         ]
     for algorithm in range(len(algorithms.ALGORITHM_NAMES)):
-        print(describe_rate_check_cost(algorithm))
-    print(describe_flood_guard_cost())
+        print(_describe_rate_check_cost(algorithm))
+    print(_describe_flood_guard_cost())
     return 0 if all(results) else 1
 
 

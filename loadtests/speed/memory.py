@@ -24,10 +24,10 @@ from loadtests.nodes.servers import Kamailio, Server, Sipherd
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import build_option_parser
 
-MAX_BYTES_PER_PHONE = 600.0
+_MAX_BYTES_PER_PHONE = 600.0
 
 
-def measure_registration_memory(
+def _measure_registration_memory(
     args: argparse.Namespace, directory: Path, *extra: str
 ) -> dict[str, Any]:
     """Register the phones on a new server and return its memory before and after."""
@@ -58,20 +58,20 @@ def main() -> int:
     parser.add_argument("--server", choices=("sipherd", "kamailio"), default="sipherd")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="memory-") as directory:
-        plain = measure_registration_memory(args, Path(directory) / "plain")
-        instance = measure_registration_memory(args, Path(directory) / "instance", "-i")
+        plain = _measure_registration_memory(args, Path(directory) / "plain")
+        instance = _measure_registration_memory(args, Path(directory) / "instance", "-i")
     print(
         json.dumps(
             {
                 "server": args.server,
                 "phones": args.phones,
-                "bar": MAX_BYTES_PER_PHONE,
+                "bar": _MAX_BYTES_PER_PHONE,
                 "plain": plain,
                 "with_instance": instance,
             }
         )
     )
-    return 0 if plain["bytes_per_phone"] <= MAX_BYTES_PER_PHONE or args.server != "sipherd" else 1
+    return 0 if plain["bytes_per_phone"] <= _MAX_BYTES_PER_PHONE or args.server != "sipherd" else 1
 
 
 if __name__ == "__main__":

@@ -28,13 +28,13 @@ from loadtests.phones.wire import build_register
 from loadtests.results.command import build_option_parser
 
 MAX_CPU_PERCENT = 5.0  # percent of one core
-MAX_PEAK_TO_NORMAL_PING_RATIO = 1.5  # multiple of the normal pings per second
-ROUND_TRIP_RANGE_S = (0.01, 0.06)  # round-trip time range
-MAX_REGISTERS_IN_FLIGHT = 200
+_MAX_PEAK_TO_NORMAL_PING_RATIO = 1.5  # multiple of the normal pings per second
+_ROUND_TRIP_RANGE_S = (0.01, 0.06)  # round-trip time range
+_MAX_REGISTERS_IN_FLIGHT = 200
 HEADERS_TO_ECHO_PATTERN = re.compile(rb"^(?:Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE)
 
 
-class PhonesBehindNat:
+class _PhonesBehindNat:
     """All phones behind the NAT, sharing one socket."""
 
     def __init__(self, server: Sipherd) -> None:
@@ -58,8 +58,8 @@ class PhonesBehindNat:
             self.socket.send(
                 re.sub(rb"(Contact: <sip:\w+@)[^>]+", rb"\g<1>" + private_address, datagram)
             )
-            while number - self.registered_count > MAX_REGISTERS_IN_FLIGHT:
-                self.respond_to_due_pings(0.05)
+            while number - self.registered_count > _MAX_REGISTERS_IN_FLIGHT:
+                self._respond_to_due_pings(0.05)
         self.respond_to_pings_until(lambda: self.registered_count >= phones, 30)
 
     def respond_to_pings_until(self, is_done: Callable[[], bool], seconds: float) -> None:
@@ -68,9 +68,9 @@ class PhonesBehindNat:
         """
         deadline = time.monotonic() + seconds
         while not is_done() and time.monotonic() < deadline:
-            self.respond_to_due_pings(0.05)
+            self._respond_to_due_pings(0.05)
 
-    def respond_to_due_pings(self, seconds: float) -> None:
+    def _respond_to_due_pings(self, seconds: float) -> None:
         """Send the responses that are due, then read new messages, waiting up to `seconds`."""
         now = time.monotonic()
         while self.scheduled_responses and self.scheduled_responses[0][0] <= now:
@@ -79,25 +79,25 @@ class PhonesBehindNat:
             seconds = min(seconds, self.scheduled_responses[0][0] - now)
         if not self.selector.select(seconds):
             return
-        for data in self.iter_received_datagrams():
+        for data in self._iter_received_datagrams():
             if data.startswith(b"OPTIONS"):
                 self.ping_count_by_second[int(now)] += 1
                 lines = b"".join(HEADERS_TO_ECHO_PATTERN.findall(data))
                 response = b"SIP/2.0 200 OK\r\n" + lines + b"Content-Length: 0\r\n\r\n"
                 heapq.heappush(
-                    self.scheduled_responses, (now + random.uniform(*ROUND_TRIP_RANGE_S), response)
+                    self.scheduled_responses, (now + random.uniform(*_ROUND_TRIP_RANGE_S), response)
                 )
             elif data.startswith(b"SIP/2.0 200"):
                 self.registered_count += 1
 
-    def iter_received_datagrams(self) -> Iterator[bytes]:
+    def _iter_received_datagrams(self) -> Iterator[bytes]:
         """Yield the datagrams waiting in the socket."""
         with suppress(BlockingIOError):
             while True:
                 yield self.socket.recv(4_096)
 
 
-def measure_cpu_percent(server: Sipherd, phones: PhonesBehindNat, seconds: float) -> float:
+def _measure_cpu_percent(server: Sipherd, phones: _PhonesBehindNat, seconds: float) -> float:
     """Return the server's CPU usage in percent of one core while the phones respond to its pings.
     The time is divided into three intervals, and the lowest value counts.
     """
@@ -110,7 +110,7 @@ def measure_cpu_percent(server: Sipherd, phones: PhonesBehindNat, seconds: float
     return min(percentages)
 
 
-def pings_per_second(phones: PhonesBehindNat, begin: int, end: int) -> list[int]:
+def _pings_per_second(phones: _PhonesBehindNat, begin: int, end: int) -> list[int]:
     """Return the number of pings received in each whole second."""
     return [phones.ping_count_by_second[second] for second in range(begin, end)]
 
@@ -119,22 +119,22 @@ def run(phone_count: int, interval: int, directory: Path) -> dict[str, object]:
     """Run the benchmark on a new server and return the report."""
     settings = f"[nat]\nping = {interval}\n"
     with Sipherd(directory, capacity=phone_count * 5 // 4, settings=settings) as server:
-        phones = PhonesBehindNat(server)
+        phones = _PhonesBehindNat(server)
         phones.register(phone_count)
         # a phone that has just sent something is not pinged
         phones.respond_to_pings_until(lambda: False, interval + 1)
         begin = int(time.monotonic()) + 1
-        busy_percent = measure_cpu_percent(server, phones, interval + 2)
-        baseline = pings_per_second(phones, begin, begin + interval)
+        busy_percent = _measure_cpu_percent(server, phones, interval + 2)
+        baseline = _pings_per_second(phones, begin, begin + interval)
         os.kill(server.worker_pids()[0], signal.SIGKILL)
         killed_at = int(time.monotonic())
         phones.respond_to_pings_until(lambda: False, interval)
-        rates_after_kill = pings_per_second(phones, killed_at, killed_at + interval - 1)
+        rates_after_kill = _pings_per_second(phones, killed_at, killed_at + interval - 1)
         config = server.config_path
         config.write_text(config.read_text().replace(settings, "[nat]\nping = 0\n"))
         os.kill(server.pid, signal.SIGHUP)
         phones.respond_to_pings_until(lambda: False, 5)
-        idle_percent = measure_cpu_percent(server, phones, interval)
+        idle_percent = _measure_cpu_percent(server, phones, interval)
     return {
         "phones": phones.registered_count,
         "pings_per_round": sum(baseline),
@@ -159,7 +159,7 @@ def main() -> None:
     assert isinstance(peak_rate, int)
     raise SystemExit(
         cost_percent > MAX_CPU_PERCENT * args.phones / 100_000
-        or peak_rate > MAX_PEAK_TO_NORMAL_PING_RATIO * normal_rate
+        or peak_rate > _MAX_PEAK_TO_NORMAL_PING_RATIO * normal_rate
     )
 
 

@@ -34,18 +34,18 @@ from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import build_option_parser
 
 USER_COUNT: Final = 1_000
-ONE_CALL_EVERY_N_OPERATIONS: Final = 5
+_ONE_CALL_EVERY_N_OPERATIONS: Final = 5
 CALL_DURATION_S: Final = 2
 # operations in flight: enough to saturate, too few for a standing queue
-OPERATIONS_IN_FLIGHT: Final = 128
-SLOW_POLICY_OPERATIONS_IN_FLIGHT: Final = 16  # window with a slow policy
-MIN_GOODPUT_RATIO: Final = 0.9
-MAX_P99_LATENCY_MS: Final = 100.0
-MAX_RECOVERY_S: Final = 5.0
+_OPERATIONS_IN_FLIGHT: Final = 128
+_SLOW_POLICY_OPERATIONS_IN_FLIGHT: Final = 16  # window with a slow policy
+_MIN_GOODPUT_RATIO: Final = 0.9
+_MAX_P99_LATENCY_MS: Final = 100.0
+_MAX_RECOVERY_S: Final = 5.0
 MAX_MEMORY_GROWTH_BYTES: Final = 32 << 20
-MEMORY_SAMPLE_INTERVAL_S: Final = 1.0
-MAX_LOAD_REPETITIONS: Final = 20  # maximum number of untimed runs
-GENERATOR_COUNTERS_TO_SUM: Final = (
+_MEMORY_SAMPLE_INTERVAL_S: Final = 1.0
+_MAX_LOAD_REPETITIONS: Final = 20  # maximum number of untimed runs
+_GENERATOR_COUNTERS_TO_SUM: Final = (
     "calls",
     "calls_refused",
     "refreshes",
@@ -53,7 +53,7 @@ GENERATOR_COUNTERS_TO_SUM: Final = (
     "byes",
     "byes_answered",
 )
-CPU_BURN_POLICY: Final = """import time
+_CPU_BURN_POLICY: Final = """import time
 
 import sipherd
 
@@ -75,7 +75,7 @@ async def route(request):
 """
 
 
-def server_and_generator_cpus() -> tuple[set[int], set[int]]:
+def _server_and_generator_cpus() -> tuple[set[int], set[int]]:
     """Return the set of CPUs for the server and the set for the load generator, half each. On a
     machine with one CPU, both get that CPU.
     """
@@ -103,14 +103,14 @@ class MemorySampler:
     samples: list[int] = field(default_factory=list)
     _stop_event: threading.Event = field(default_factory=threading.Event)
 
-    def keep_sampling(self) -> None:
+    def _keep_sampling(self) -> None:
         """Take samples until the context exits."""
-        while not self._stop_event.wait(MEMORY_SAMPLE_INTERVAL_S):
+        while not self._stop_event.wait(_MEMORY_SAMPLE_INTERVAL_S):
             pids = self.server.worker_pids()
             self.samples.append(sum(map(processes.private_memory_bytes, pids)))
 
     def __enter__(self) -> MemorySampler:
-        self._thread = threading.Thread(target=self.keep_sampling)
+        self._thread = threading.Thread(target=self._keep_sampling)
         self._thread.start()
         return self
 
@@ -132,12 +132,12 @@ def create_server(directory: Path, policy_us: int) -> Sipherd:
     settings = ""
     if policy_us:
         script = directory / "burn.py"
-        script.write_text(CPU_BURN_POLICY.format(seconds=policy_us / 1e6))
+        script.write_text(_CPU_BURN_POLICY.format(seconds=policy_us / 1e6))
         settings = f"[routing]\nscript = {json.dumps(str(script))}\n"
     return Sipherd(directory, capacity=20_000, settings=settings, sheds_load=True)
 
 
-def measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict[str, float]:
+def _measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict[str, float]:
     """Measure the server's maximum throughput for the mix of REGISTER refreshes and calls.
 
     Also measure the cost of one call, expressed as a number of refreshes.
@@ -148,7 +148,7 @@ def measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict
         "-w",
         max_in_flight,
         "-c",
-        ONE_CALL_EVERY_N_OPERATIONS,
+        _ONE_CALL_EVERY_N_OPERATIONS,
     )
     # warm up caches and branch predictors
     run_load_generator(server, "mix", *mix, "-d", 1, strict=False)
@@ -167,7 +167,7 @@ def measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict
     }
 
 
-def evaluate_pass_criteria(results: dict[str, Any], skip_timing_checks: bool) -> dict[str, bool]:
+def _evaluate_pass_criteria(results: dict[str, Any], skip_timing_checks: bool) -> dict[str, bool]:
     """Return the description of each pass criterion of the overload test, with True if it was
     met.
     """
@@ -183,19 +183,21 @@ def evaluate_pass_criteria(results: dict[str, Any], skip_timing_checks: bool) ->
     return untimed_criteria | {
         # timed only: a starved process drops packets
         "nothing was lost in queues": results["receive_drops"] == 0,
-        f"goodput is {MIN_GOODPUT_RATIO:.0%} of capacity": results["goodput"] >= MIN_GOODPUT_RATIO,
-        f"p99 of admitted requests is at most {MAX_P99_LATENCY_MS:.0f} ms": max(
+        f"goodput is {_MIN_GOODPUT_RATIO:.0%} of capacity": results["goodput"]
+        >= _MIN_GOODPUT_RATIO,
+        f"p99 of admitted requests is at most {_MAX_P99_LATENCY_MS:.0f} ms": max(
             results["setup_p99_ms"], results["refresh_p99_ms"]
         )
-        <= MAX_P99_LATENCY_MS,
-        f"shedding stops within {MAX_RECOVERY_S:.0f} s": results["calm_after_s"] <= MAX_RECOVERY_S,
+        <= _MAX_P99_LATENCY_MS,
+        f"shedding stops within {_MAX_RECOVERY_S:.0f} s": results["calm_after_s"]
+        <= _MAX_RECOVERY_S,
         "memory is flat": results["growth_bytes"] <= MAX_MEMORY_GROWTH_BYTES,
-        "the generator kept up": results["generator_lag_ms"] < MAX_P99_LATENCY_MS
+        "the generator kept up": results["generator_lag_ms"] < _MAX_P99_LATENCY_MS
         and not results["skipped"],
     }
 
 
-def offer_fixed_rate_load(
+def _offer_fixed_rate_load(
     server: Server, max_in_flight: int, rate: float, seconds: float, *options: object
 ) -> dict[str, Any]:
     """Send REGISTER refreshes and calls at a fixed rate, however slowly the server responds, and
@@ -207,7 +209,7 @@ def offer_fixed_rate_load(
         "-w",
         max_in_flight,
         "-c",
-        ONE_CALL_EVERY_N_OPERATIONS,
+        _ONE_CALL_EVERY_N_OPERATIONS,
         "-H",
         CALL_DURATION_S,
     )
@@ -215,31 +217,31 @@ def offer_fixed_rate_load(
     return run_load_generator(server, "mix", *load, timeout=seconds + 180, strict=False)
 
 
-def repeat_load_until_enough_operations(
+def _repeat_load_until_enough_operations(
     server: Server, max_in_flight: int, args: argparse.Namespace
 ) -> dict[str, Any]:
     """Repeat the load until more calls and REGISTER refreshes than the `--least` option requires
     have completed, and return the summed counters.
     """
-    totals = dict.fromkeys(GENERATOR_COUNTERS_TO_SUM, 0)
-    for _ in range(MAX_LOAD_REPETITIONS):
-        result = offer_fixed_rate_load(server, max_in_flight, args.rate, args.seconds)
-        totals = {name: totals[name] + result[name] for name in GENERATOR_COUNTERS_TO_SUM}
+    totals = dict.fromkeys(_GENERATOR_COUNTERS_TO_SUM, 0)
+    for _ in range(_MAX_LOAD_REPETITIONS):
+        result = _offer_fixed_rate_load(server, max_in_flight, args.rate, args.seconds)
+        totals = {name: totals[name] + result[name] for name in _GENERATOR_COUNTERS_TO_SUM}
         if min(totals["byes"], totals["refreshes"]) > args.least:
             break
     return result | totals
 
 
-def measure_overload_phases(
+def _measure_overload_phases(
     server: Sipherd, max_in_flight: int, args: argparse.Namespace, memory: MemorySampler
 ) -> dict[str, Any]:
     """Measure the capacity, then run the overload and recovery phases."""
-    capacity = measure_capacity(server, max_in_flight, min(args.seconds / 4, 5))
+    capacity = _measure_capacity(server, max_in_flight, min(args.seconds / 4, 5))
     rate = args.rate or args.factor * capacity["operations"]
     print(f"capacity {capacity}, offering {rate:.0f}/s", file=sys.stderr, flush=True)
     memory.samples.clear()
     half_rate = round(capacity["operations"] / 2)
-    result = offer_fixed_rate_load(server, max_in_flight, rate, args.seconds, "-A", half_rate)
+    result = _offer_fixed_rate_load(server, max_in_flight, rate, args.seconds, "-A", half_rate)
     # Exclude the work done in the ten seconds at half capacity.
     recovery_work = 10 * capacity["work"] / 2
     work = (
@@ -250,17 +252,17 @@ def measure_overload_phases(
 
 def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
-    server_cpus, generator_cpus = server_and_generator_cpus()
-    window = SLOW_POLICY_OPERATIONS_IN_FLIGHT if args.policy_us else OPERATIONS_IN_FLIGHT
+    server_cpus, generator_cpus = _server_and_generator_cpus()
+    window = _SLOW_POLICY_OPERATIONS_IN_FLIGHT if args.policy_us else _OPERATIONS_IN_FLIGHT
     with pin_to_cpus(server_cpus):
         server = create_server(directory, args.policy_us)
         server.start()
     try:
         with pin_to_cpus(generator_cpus), MemorySampler(server) as memory:
             if args.untimed:
-                results = repeat_load_until_enough_operations(server, window, args)
+                results = _repeat_load_until_enough_operations(server, window, args)
             else:
-                results = measure_overload_phases(server, window, args, memory)
+                results = _measure_overload_phases(server, window, args, memory)
         statistics = server.statistics("sipherd:")
         log = server.log
     finally:
@@ -288,7 +290,7 @@ def main() -> int:
         parser.error("--untimed needs a --rate, because the capacity is not measured")
     with tempfile.TemporaryDirectory(prefix="overload-") as directory:
         results = run(args, Path(directory))
-    verdict = evaluate_pass_criteria(results, args.untimed)
+    verdict = _evaluate_pass_criteria(results, args.untimed)
     for criterion, is_met in verdict.items():
         print(f"{'met' if is_met else 'NOT MET':8}{criterion}", file=sys.stderr)
     print(json.dumps({**results, "bars": verdict}))

@@ -20,17 +20,17 @@ from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.settings.policy_script import RoutingScript, load_policy
 from workers.testing.fake_worker import FakeWorker, address
 
-MAX_POLICY_CPU_US = 2.5
-MESSAGES_PER_ROUND = 5_000
-ROUND_COUNT = 15
-DEFAULT_POLICY_PATH = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
+_MAX_POLICY_CPU_US = 2.5
+_MESSAGES_PER_ROUND = 5_000
+_ROUND_COUNT = 15
+_DEFAULT_POLICY_PATH = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
 
 
 # Substitute for a finished coroutine; resuming it runs no Python code.
-FINISHED_COROUTINE_STUB = iter(())
+_FINISHED_COROUTINE_STUB = iter(())
 
 
-class PolicyBenchmark:
+class _PolicyBenchmark:
     """A worker that handles requests of one SIP method, either by running the default policy or, as
     a baseline, by doing directly what that policy would decide.
     """
@@ -40,15 +40,15 @@ class PolicyBenchmark:
     def __init__(self, directory: Path, sip_method: str, with_policy: bool) -> None:
         self.sip_method = sip_method
         script = (
-            load_policy(DEFAULT_POLICY_PATH)
+            load_policy(_DEFAULT_POLICY_PATH)
             if with_policy
-            else RoutingScript(self.route_without_policy_logic)
+            else RoutingScript(self._route_without_policy_logic)
         )  # type: ignore[arg-type]
-        self.worker = FakeWorker(directory, script, transaction_capacity=10 * MESSAGES_PER_ROUND)
+        self.worker = FakeWorker(directory, script, transaction_capacity=10 * _MESSAGES_PER_ROUND)
         self.caller_phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
         self.callee_phone = ScriptedPhone("bob", address("192.0.2.2:5060"))
 
-    def route_without_policy_logic(self, request):  # type: ignore[no-untyped-def]
+    def _route_without_policy_logic(self, request):  # type: ignore[no-untyped-def]
         """Perform only the final action that conf/routing.py takes for this request."""
         method = request.method
         if method == "OPTIONS":
@@ -58,7 +58,7 @@ class PolicyBenchmark:
         else:
             request.record_route()
             request.relay(request.lookup())
-        return FINISHED_COROUTINE_STUB
+        return _FINISHED_COROUTINE_STUB
 
     def build_request(self) -> bytes:
         """Build one request of the benchmarked method."""
@@ -72,7 +72,7 @@ class PolicyBenchmark:
         """Run one round and return the CPU microseconds per message."""
         # re-register, because time passes between rounds
         self.worker.deliver(self.callee_phone.register(), self.callee_phone.at)
-        data = [self.build_request() for _ in range(MESSAGES_PER_ROUND)]
+        data = [self.build_request() for _ in range(_MESSAGES_PER_ROUND)]
         receive, source = self.worker.core.receive, self.caller_phone.at
         started_at = time.process_time()
         for datagram in data:
@@ -80,10 +80,10 @@ class PolicyBenchmark:
         cpu_s = time.process_time() - started_at
         self.worker.layer.outbox.clear()
         self.worker.wait(400)
-        return cpu_s / MESSAGES_PER_ROUND * 1e6
+        return cpu_s / _MESSAGES_PER_ROUND * 1e6
 
 
-def measure_policy_cost(sip_method: str) -> tuple[float, float]:
+def _measure_policy_cost(sip_method: str) -> tuple[float, float]:
     """Measure the CPU microseconds per request of one SIP method, without and with the default
     policy.
     """
@@ -92,10 +92,10 @@ def measure_policy_cost(sip_method: str) -> tuple[float, float]:
         for with_policy in (False, True):
             path = Path(directory) / str(with_policy)
             path.mkdir()
-            pair.append(PolicyBenchmark(path, sip_method, with_policy))
+            pair.append(_PolicyBenchmark(path, sip_method, with_policy))
         gc.disable()
         best = [float("inf"), float("inf")]
-        for _ in range(ROUND_COUNT):
+        for _ in range(_ROUND_COUNT):
             for index, benchmark in enumerate(pair):
                 best[index] = min(best[index], benchmark.measure_us_per_message())
         gc.enable()
@@ -107,13 +107,13 @@ def main() -> int:
     build_option_parser(__doc__).parse_args()
     worst = 0.0
     print(f"{'request':10} {'without':>9} {'with':>9} {'policy':>9}   µs per message")
-    for kind in PolicyBenchmark.SIP_METHODS:
-        baseline, with_policy = measure_policy_cost(kind)
+    for kind in _PolicyBenchmark.SIP_METHODS:
+        baseline, with_policy = _measure_policy_cost(kind)
         policy_us = with_policy - baseline
         worst = max(worst, policy_us)
         print(f"{kind:10} {baseline:9.2f} {with_policy:9.2f} {policy_us:9.2f}")
-    print(f"at most {worst:.2f} of {MAX_POLICY_CPU_US} µs")
-    return int(worst > MAX_POLICY_CPU_US)
+    print(f"at most {worst:.2f} of {_MAX_POLICY_CPU_US} µs")
+    return int(worst > _MAX_POLICY_CPU_US)
 
 
 if __name__ == "__main__":

@@ -17,17 +17,17 @@ from loadtests.results.command import build_option_parser
 from proxy.errors import LockTimeout
 from proxy.shm.profile_table import ProfileTable
 
-DIALOG_PROFILE_SIZES = (10, 1_000, 20_000)
-TIMED_OPERATION_COUNT = 5_000
-FIXED_TIMESTAMP = 1
+_DIALOG_PROFILE_SIZES = (10, 1_000, 20_000)
+_TIMED_OPERATION_COUNT = 5_000
+_FIXED_TIMESTAMP = 1
 
 
-def make_dialog_id(number: int) -> bytes:
+def _make_dialog_id(number: int) -> bytes:
     """Return a 16-byte dialog ID that is unique to `number`."""
     return number.to_bytes(8, "little") + bytes(8)
 
 
-def try_adding_calls_to_profiles(
+def _try_adding_calls_to_profiles(
     table: ProfileTable, process_index: int, rounds: int, joins_per_round: int, cap: int
 ) -> int:
     """Try to add `joins_per_round` calls to a dialog profile that is limited to `cap` calls. Repeat
@@ -37,17 +37,17 @@ def try_adding_calls_to_profiles(
     for round_ in range(rounds):
         key = b"trunk\0%d" % round_
         for number in range(joins_per_round):
-            dialog_id = make_dialog_id(process_index << 48 | round_ << 16 | number)
+            dialog_id = _make_dialog_id(process_index << 48 | round_ << 16 | number)
             while True:
                 try:
-                    table.add_dialog_within_limit(key, dialog_id, 1, cap, FIXED_TIMESTAMP)
+                    table.add_dialog_within_limit(key, dialog_id, 1, cap, _FIXED_TIMESTAMP)
                     break
                 except LockTimeout:
                     lock_timeouts += 1
     return lock_timeouts
 
 
-def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
+def _race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
     """Let several processes join a dialog profile concurrently; return True if every round admitted
     exactly `cap` calls.
     """
@@ -57,13 +57,13 @@ def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
     for index in range(workers):
         pid = os.fork()
         if pid == 0:
-            try_adding_calls_to_profiles(table, index, rounds, joins_per_round, cap)
+            _try_adding_calls_to_profiles(table, index, rounds, joins_per_round, cap)
             os._exit(0)
         children.append(pid)
     for pid in children:
         os.waitpid(pid, 0)
     exact_rounds = sum(
-        table.member_count(b"trunk\0%d" % round_, FIXED_TIMESTAMP) == cap
+        table.member_count(b"trunk\0%d" % round_, _FIXED_TIMESTAMP) == cap
         for round_ in range(rounds)
     )
     print(
@@ -72,25 +72,25 @@ def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
     return exact_rounds == rounds
 
 
-def describe_profile_costs(size: int) -> str:
+def _describe_profile_costs(size: int) -> str:
     """Measure and describe how many nanoseconds it takes to join, count and leave a dialog profile
     that holds `size` calls.
     """
     table = ProfileTable.create(None, 64, 4 * size)
     for number in range(size):
-        table.add_dialog_within_limit(b"all\0", make_dialog_id(number), 1, 0, FIXED_TIMESTAMP)
+        table.add_dialog_within_limit(b"all\0", _make_dialog_id(number), 1, 0, _FIXED_TIMESTAMP)
     dialog_ids = [
-        make_dialog_id(size + number) for number in range(min(TIMED_OPERATION_COUNT, size))
+        _make_dialog_id(size + number) for number in range(min(_TIMED_OPERATION_COUNT, size))
     ]
     start_ns = time.perf_counter_ns()
     for dialog_id in dialog_ids:
-        table.add_dialog_within_limit(b"all\0", dialog_id, 1, 10 * size, FIXED_TIMESTAMP)
+        table.add_dialog_within_limit(b"all\0", dialog_id, 1, 10 * size, _FIXED_TIMESTAMP)
     joined_ns = time.perf_counter_ns()
     for _ in dialog_ids:
-        table.member_count(b"all\0", FIXED_TIMESTAMP)
+        table.member_count(b"all\0", _FIXED_TIMESTAMP)
     counted_ns = time.perf_counter_ns()
     for dialog_id in dialog_ids:
-        table.remove_member(b"all\0", dialog_id, FIXED_TIMESTAMP)
+        table.remove_member(b"all\0", dialog_id, _FIXED_TIMESTAMP)
     left_ns = time.perf_counter_ns()
     count = len(dialog_ids)
     return (
@@ -103,9 +103,9 @@ def main() -> int:
     """Run the cost benchmark and the race; return 1 if a round admitted the wrong number."""
     parser = build_option_parser(__doc__, workers=4, rounds=1_000, cap=10)
     arguments = parser.parse_args()
-    for size in DIALOG_PROFILE_SIZES:
-        print(describe_profile_costs(size))
-    return 0 if race_for_profile_limit(arguments.workers, arguments.rounds, arguments.cap) else 1
+    for size in _DIALOG_PROFILE_SIZES:
+        print(_describe_profile_costs(size))
+    return 0 if _race_for_profile_limit(arguments.workers, arguments.rounds, arguments.cap) else 1
 
 
 if __name__ == "__main__":

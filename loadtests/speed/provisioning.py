@@ -25,11 +25,11 @@ from workers.storage.setup import create_tables
 
 NODE_CONFIG_TEMPLATE: Final = 'provisioned = true\n[storage]\nurls = ["sqlite:///{}"]\n'
 WAIT_TIMEOUT_S: Final = 900.0
-IDLE_CPU_MEASUREMENT_S: Final = 10.0
-SELECT_USERS_SQL: Final = "SELECT username, ha1 FROM subscriber ORDER BY username"
+_IDLE_CPU_MEASUREMENT_S: Final = 10.0
+_SELECT_USERS_SQL: Final = "SELECT username, ha1 FROM subscriber ORDER BY username"
 
 
-def run_sqlite_statement(
+def _run_sqlite_statement(
     file: Path, statement: str, *rows: tuple[str, ...]
 ) -> list[tuple[str, ...]]:
     """Run an SQL statement on an SQLite file and return the resulting rows. If parameter rows are
@@ -42,12 +42,12 @@ def run_sqlite_statement(
         return database.execute(statement).fetchall()
 
 
-def storage_pid_of(node: ClusterNode) -> int:
+def _storage_pid_of(node: ClusterNode) -> int:
     """Return the PID of a node's storage process."""
     return processes.child_pids_by_role(node.pid)["storage"][0]
 
 
-def measure_subscriber_replication(
+def _measure_subscriber_replication(
     args: argparse.Namespace, directory: Path
 ) -> tuple[LoadTestJsonReport, bool]:
     """Write subscribers to the first node's database, and measure how long the changes take to
@@ -60,16 +60,16 @@ def measure_subscriber_replication(
         directory, 1_000, [NODE_CONFIG_TEMPLATE.format(file) for file in (path, second_path)]
     )
     with first, second:
-        pids = storage_pid_of(first), storage_pid_of(second)
+        pids = _storage_pid_of(first), _storage_pid_of(second)
         memory_before = processes.private_memory_bytes(pids[1])
         users = [(f"user{number}", DOMAIN, f"{number:064}") for number in range(args.users)]
         started_at = time.monotonic()
-        run_sqlite_statement(
+        _run_sqlite_statement(
             path, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users
         )
 
         def has_all() -> bool:
-            return run_sqlite_statement(second_path, "SELECT count(*) FROM subscriber") == [
+            return _run_sqlite_statement(second_path, "SELECT count(*) FROM subscriber") == [
                 (args.users,)
             ]
 
@@ -79,18 +79,18 @@ def measure_subscriber_replication(
         latencies = []
         for number in range(args.changes):
             started_at = time.monotonic()
-            run_sqlite_statement(
+            _run_sqlite_statement(
                 path, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'"
             )
             query = f"SELECT ha1 FROM subscriber WHERE username = 'user{number}'"
             wait_until(
-                lambda query=query: run_sqlite_statement(second_path, query) == [("new",)],
+                lambda query=query: _run_sqlite_statement(second_path, query) == [("new",)],
                 WAIT_TIMEOUT_S,
             )
             latencies.append(time.monotonic() - started_at)
-        time.sleep(IDLE_CPU_MEASUREMENT_S)
+        time.sleep(_IDLE_CPU_MEASUREMENT_S)
         cpu_before = processes.tree_cpu_seconds(pids[0])
-        time.sleep(IDLE_CPU_MEASUREMENT_S)
+        time.sleep(_IDLE_CPU_MEASUREMENT_S)
         report = {
             "users": args.users,
             "copied_s": round(copy_s, 1),
@@ -98,15 +98,15 @@ def measure_subscriber_replication(
             "change_p50_s": round(statistics.median(latencies), 2),
             "change_most_s": round(max(latencies), 2),
             "idle_cpu": round(
-                (processes.tree_cpu_seconds(pids[0]) - cpu_before) / IDLE_CPU_MEASUREMENT_S, 4
+                (processes.tree_cpu_seconds(pids[0]) - cpu_before) / _IDLE_CPU_MEASUREMENT_S, 4
             ),
             "memory_mb": round((processes.private_memory_bytes(pids[1]) - memory_before) / 1e6, 1),
         }
-        return report, run_sqlite_statement(path, SELECT_USERS_SQL) == run_sqlite_statement(
-            second_path, SELECT_USERS_SQL
+        return report, _run_sqlite_statement(path, _SELECT_USERS_SQL) == _run_sqlite_statement(
+            second_path, _SELECT_USERS_SQL
         )
 
 
 if __name__ == "__main__":
     parser = build_option_parser(__doc__, users=100_000, changes=10)
-    sys.exit(run_and_report(measure_subscriber_replication, parser.parse_args()))
+    sys.exit(run_and_report(_measure_subscriber_replication, parser.parse_args()))

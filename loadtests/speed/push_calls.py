@@ -45,32 +45,31 @@ enabled = true
 url = "http://127.0.0.1:{}/push"
 seconds = 10
 """
-MAX_CALL_SETUP_P99_MS: Final = 100.0
-MAX_MEMORY_KB_PER_CALL: Final = 32
-GENERATOR_ARGS_FOR_NON_PUSH_CALLS: Final = ("call", "-u", 100, "-r", 100)
-CONNECTED_MOBILE_APP_COUNT: Final = 100
-SOCKETS_EACH_FOR_CALLERS_AND_CALLEES: Final = (
-    8  # sockets per side; asyncio reads one datagram per socket and iteration
-)
+_MAX_CALL_SETUP_P99_MS: Final = 100.0
+_MAX_MEMORY_KB_PER_CALL: Final = 32
+_GENERATOR_ARGS_FOR_NON_PUSH_CALLS: Final = ("call", "-u", 100, "-r", 100)
+_CONNECTED_MOBILE_APP_COUNT: Final = 100
+# sockets per side; asyncio reads one datagram per socket and iteration
+_SOCKETS_EACH_FOR_CALLERS_AND_CALLEES: Final = 8
 REGISTERS_IN_FLIGHT: Final = 100
-PUSH_PROCESS_ROLES: Final = ("udp worker", "lookups")
-PUSH_COUNTER_NAMES: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
+_PUSH_PROCESS_ROLES: Final = ("udp worker", "lookups")
+_PUSH_COUNTER_NAMES: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
 
 
-def build_push_register(local_address: HasLocalAddress, user: str, transport: str) -> str:
+def _build_push_register(local_address: HasLocalAddress, user: str, transport: str) -> str:
     """Build the REGISTER of an app, with push notification parameters."""
     return build_register_for_transport(
         local_address, user, transport, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
     )
 
 
-def register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> None:
+def _register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> None:
     """Register all apps over one TCP connection and then close it."""
     phone = StreamPhone(port, None)
     for first in range(0, len(users), REGISTERS_IN_FLIGHT):
         batch = users[first : first + REGISTERS_IN_FLIGHT]
         phone.sock.sendall(
-            "".join(build_push_register(phone, user, "TCP") for user in batch).encode()
+            "".join(_build_push_register(phone, user, "TCP") for user in batch).encode()
         )
         for _ in batch:
             phone.expect_message(b"SIP/2.0 200")
@@ -79,7 +78,7 @@ def register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> Non
     wait_for(lambda: server.statistics(name)[name] == 0)
 
 
-class PushCallRun:
+class _PushCallRun:
     """One run of the push notification benchmark, with the simulated mobile apps, their callers and
     the push service.
     """
@@ -98,33 +97,36 @@ class PushCallRun:
         address = (self.server.host, self.server.port)
         self.callers = [
             await SharedPhoneSocket.open(address)
-            for _ in range(SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)
+            for _ in range(_SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)
         ]
         self.lines = [
             await SharedPhoneSocket.open(address)
-            for _ in range(SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)
+            for _ in range(_SOCKETS_EACH_FOR_CALLERS_AND_CALLEES)
         ]
         for line in self.lines:
             Callee(line, self.counters, self.rng)
         service = web.Application()
-        service.router.add_post("/push", self.handle_push_request)
+        service.router.add_post("/push", self._handle_push_request)
         runner = web.AppRunner(service, access_log=None)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", port).start()
         await asyncio.gather(
-            *(self.reregister_app(f"awake{number}") for number in range(CONNECTED_MOBILE_APP_COUNT))
+            *(
+                self._reregister_app(f"awake{number}")
+                for number in range(_CONNECTED_MOBILE_APP_COUNT)
+            )
         )
         count, seconds = int(self.args.rate * self.args.seconds), self.args.seconds
-        awake = [f"awake{number % CONNECTED_MOBILE_APP_COUNT}" for number in range(count // 3)]
+        awake = [f"awake{number % _CONNECTED_MOBILE_APP_COUNT}" for number in range(count // 3)]
         results = {
-            "awake": await self.call_users(awake, seconds / 3),
-            "asleep": await self.call_users(suspended_apps[:count], seconds),
+            "awake": await self._call_users(awake, seconds / 3),
+            "asleep": await self._call_users(suspended_apps[:count], seconds),
         }
         await asyncio.sleep(self.args.answer_s + 1)  # wait for the last end-of-call pushes
         await runner.cleanup()
         return results
 
-    async def handle_push_request(self, request: web.Request) -> web.Response:
+    async def _handle_push_request(self, request: web.Request) -> web.Response:
         """Act as a slow push service: wait, then respond to the push request and make the app
         re-register.
         """
@@ -133,22 +135,22 @@ class PushCallRun:
         self.peak_pending_calls = max(self.pending_calls, self.peak_pending_calls)
         await asyncio.sleep(self.args.answer_s)
         self.pending_calls -= 1
-        if push["event"] == "call" and not is_app_switched_off(push["prid"]):
-            task = asyncio.create_task(self.reregister_app(push["prid"]))
+        if push["event"] == "call" and not _is_app_switched_off(push["prid"]):
+            task = asyncio.create_task(self._reregister_app(push["prid"]))
             self.reregistration_tasks.add(task)
             task.add_done_callback(self.reregistration_tasks.discard)
         return web.Response()
 
-    async def reregister_app(self, user: str) -> None:
+    async def _reregister_app(self, user: str) -> None:
         """Re-register an app over UDP."""
         phone_socket = self.rng.choice(self.lines)
         response = await UacTransaction(
-            phone_socket, build_push_register(phone_socket, user, "UDP")
+            phone_socket, _build_push_register(phone_socket, user, "UDP")
         ).send_and_await_final()
         if response is None or response.status != 200:
             self.counters.failures.append(f"REGISTER {user}: {response}")
 
-    async def call_users(self, users: list[str], seconds: float) -> LoadTestJsonReport:
+    async def _call_users(self, users: list[str], seconds: float) -> LoadTestJsonReport:
         """Call each of the mobile app `users` once at the configured rate, while the load generator
         makes ordinary calls for `seconds`.
         """
@@ -157,7 +159,7 @@ class PushCallRun:
             asyncio.to_thread(
                 run_load_generator,
                 self.server,
-                *GENERATOR_ARGS_FOR_NON_PUSH_CALLS,
+                *_GENERATOR_ARGS_FOR_NON_PUSH_CALLS,
                 "-d",
                 seconds,
                 strict=False,
@@ -166,8 +168,8 @@ class PushCallRun:
         calls, started_at = [], time.monotonic()
         for number, user in enumerate(users):
             await asyncio.sleep(started_at + number / self.args.rate - time.monotonic())
-            kind = "away" if is_app_switched_off(user) else "answer"
-            phone_socket = self.callers[number % SOCKETS_EACH_FOR_CALLERS_AND_CALLEES]
+            kind = "away" if _is_app_switched_off(user) else "answer"
+            phone_socket = self.callers[number % _SOCKETS_EACH_FOR_CALLERS_AND_CALLEES]
             call = OutgoingCall(phone_socket, user, kind, self.counters, self.rng)
             calls.append(asyncio.create_task(call.run()))
         in_progress, memory_during = sum(not call.done() for call in calls), memory_kb(self.server)
@@ -179,7 +181,7 @@ class PushCallRun:
             "under_way": in_progress,
             "cpu_us": {
                 role: round((cpu_by_role[role] - cpu[role]) / len(users) * 1e6)
-                for role in PUSH_PROCESS_ROLES
+                for role in _PUSH_PROCESS_ROLES
             },
             "memory_kb": [memory, memory_during, memory_kb(self.server)],
             "ordinary": {
@@ -189,7 +191,7 @@ class PushCallRun:
         }
 
 
-def is_app_switched_off(user: str) -> bool:
+def _is_app_switched_off(user: str) -> bool:
     """Return True if the simulated mobile app of `user` is switched off, and so does not react to
     push notifications.
     """
@@ -201,7 +203,7 @@ def memory_kb(server: Sipherd) -> dict[str, int]:
     found = processes.child_pids_by_role(server.pid)
     return {
         role: sum(map(processes.private_memory_bytes, found[role])) // 1024
-        for role in PUSH_PROCESS_ROLES
+        for role in _PUSH_PROCESS_ROLES
     }
 
 
@@ -215,8 +217,8 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     with Sipherd(
         directory, capacity=2 * args.phones, settings=settings, stream_listen_addresses=streams
     ) as server:
-        register_and_disconnect(server, port, suspended_apps)
-        apps = PushCallRun(server, args)
+        _register_and_disconnect(server, port, suspended_apps)
+        apps = _PushCallRun(server, args)
         raise_open_file_limit()  # for the push service; the server keeps the shell's limit
         report = asyncio.run(apps.run_phases(service_port, suspended_apps))
         statistics = server.statistics("sipherd:")
@@ -225,7 +227,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     return {
         "phones": args.phones,
         **report,
-        **{name: statistics[f"sipherd:{name}"] for name in PUSH_COUNTER_NAMES},
+        **{name: statistics[f"sipherd:{name}"] for name in _PUSH_COUNTER_NAMES},
         "most_pushes_under_way": apps.peak_pending_calls,
         "answered": apps.counters.answered_call_count,
         "switched_off": apps.counters.cancelled_call_count,
@@ -234,10 +236,10 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         apps.counters.failures
         or statistics["sipherd:pushes_refused"]
         or ordinary["resent"] + ordinary["gave_up"] + ordinary["refused"]
-        or ordinary["setup_p99_ms"] > MAX_CALL_SETUP_P99_MS
+        or ordinary["setup_p99_ms"] > _MAX_CALL_SETUP_P99_MS
         or any(
-            during[role] - before[role] > MAX_MEMORY_KB_PER_CALL * asleep["under_way"]
-            for role in PUSH_PROCESS_ROLES
+            during[role] - before[role] > _MAX_MEMORY_KB_PER_CALL * asleep["under_way"]
+            for role in _PUSH_PROCESS_ROLES
         )
     )
 

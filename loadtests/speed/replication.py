@@ -48,17 +48,17 @@ from loadtests.results.command import build_option_parser
 
 
 POLL_INTERVAL_S = 0.0002
-REPLICATION_TIMEOUT_S = 2.0
-ServerAddress = tuple[str, int]
+_REPLICATION_TIMEOUT_S = 2.0
+_ServerAddress = tuple[str, int]
 
 
-def measure_user_replication_lag(phone: Phone, server: ServerAddress, user: str) -> float:
+def _measure_user_replication_lag(phone: Phone, server: _ServerAddress, user: str) -> float:
     """Return the seconds until `server` forwards a request to `user`, who has just registered at
     another node; -1 on timeout.
     """
     started_at, uri = time.monotonic(), f"sip:{user}@{DOMAIN}"
     request_prefix = f"OPTIONS sip:{user}@".encode()
-    while time.monotonic() - started_at < REPLICATION_TIMEOUT_S:
+    while time.monotonic() - started_at < _REPLICATION_TIMEOUT_S:
         phone.send(phone.build_request("OPTIONS", uri), server)
         deadline = time.monotonic() + POLL_INTERVAL_S
         while (remaining_s := deadline - time.monotonic()) > 0:
@@ -68,8 +68,8 @@ def measure_user_replication_lag(phone: Phone, server: ServerAddress, user: str)
     return -1.0
 
 
-def measure_replication_lag(
-    first: ServerAddress, second: ServerAddress, count: int = 300
+def _measure_replication_lag(
+    first: _ServerAddress, second: _ServerAddress, count: int = 300
 ) -> dict[str, Any]:
     """Register `count` phones at `first`, and measure how long each takes to be replicated to
     `second`. Return the percentiles in ms, and the number that never arrived.
@@ -78,8 +78,8 @@ def measure_replication_lag(
     with Phone("probe", first) as phone:
         users = (f"lag{run}{number}" for number in range(count))
         all_lags = [
-            measure_user_replication_lag(phone, second, user)
-            if phone.try_register(user, timeout=REPLICATION_TIMEOUT_S) == 200
+            _measure_user_replication_lag(phone, second, user)
+            if phone.try_register(user, timeout=_REPLICATION_TIMEOUT_S) == 200
             else -1.0
             for user in users
         ]
@@ -100,7 +100,7 @@ def measure_replication_lag(
 # -- the run --------------------------------------------------------------------------------------
 
 
-MeasurementsByName = dict[str, Any]
+_MeasurementsByName = dict[str, Any]
 REGISTERS_IN_FLIGHT = 128
 WAIT_TIMEOUT_S = 30.0
 PASS_THRESHOLDS = {
@@ -137,7 +137,7 @@ def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
 # -- cost ------------------------------------------------------------------------------------------
 
 
-def measure_register_refresh_cpu(server: Server, args: argparse.Namespace) -> MeasurementsByName:
+def _measure_register_refresh_cpu(server: Server, args: argparse.Namespace) -> _MeasurementsByName:
     """Send REGISTER refreshes as fast as the server responds, and return the load generator's
     measurements.
     """
@@ -146,14 +146,14 @@ def measure_register_refresh_cpu(server: Server, args: argparse.Namespace) -> Me
     )
 
 
-def measure_replication_cpu_cost(
+def _measure_replication_cpu_cost(
     first: ClusterNode, second: ClusterNode, args: argparse.Namespace
-) -> MeasurementsByName:
+) -> _MeasurementsByName:
     """Send REGISTER load to the first node, and return its result together with the CPU time that
     replication costs the second node.
     """
     roles, cpu_before = first.cpu_seconds_by_role(), processes.tree_cpu_seconds(second.pid)
-    result = measure_register_refresh_cpu(first, args)
+    result = _measure_register_refresh_cpu(first, args)
     wait_for_sync(first, second)
     operations = result["done"] + args.users  # the generator fills the table first
     second_cpu_s = processes.tree_cpu_seconds(second.pid) - cpu_before
@@ -165,16 +165,16 @@ def measure_replication_cpu_cost(
     return result
 
 
-def compare_standalone_and_pair(
+def _compare_standalone_and_pair(
     standalone: Sipherd, first: ClusterNode, second: ClusterNode, args: argparse.Namespace
-) -> MeasurementsByName:
+) -> _MeasurementsByName:
     """Compare the CPU cost of REGISTERs on a standalone node and on a replicating pair of nodes.
     The measurements alternate, so that background noise affects both equally.
     """
     rows = [
         (
-            measure_register_refresh_cpu(standalone, args),
-            measure_replication_cpu_cost(first, second, args),
+            _measure_register_refresh_cpu(standalone, args),
+            _measure_replication_cpu_cost(first, second, args),
         )
         for _ in range(args.rounds)
     ]
@@ -196,9 +196,9 @@ def compare_standalone_and_pair(
 # -- lag -------------------------------------------------------------------------------------------
 
 
-def measure_lag_under_load(
+def _measure_lag_under_load(
     first: ClusterNode, second: ClusterNode, rate: float, users: int
-) -> MeasurementsByName:
+) -> _MeasurementsByName:
     """Measure how long a new registration takes to be replicated from `first` to `second`, while
     `first` also receives `rate` REGISTERs per second.
     """
@@ -222,7 +222,7 @@ def measure_lag_under_load(
     ]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as generator:
         time.sleep(2)
-        lags = measure_replication_lag((first.host, first.port), (second.host, second.port))
+        lags = _measure_replication_lag((first.host, first.port), (second.host, second.port))
         generator.terminate()
     return lags
 
@@ -230,7 +230,7 @@ def measure_lag_under_load(
 # -- sync ------------------------------------------------------------------------------------------
 
 
-def measure_first_node_p99_latency(
+def _measure_first_node_p99_latency(
     first: ClusterNode, seconds: float, args: argparse.Namespace
 ) -> float:
     """Return the 99th percentile of the first node's REGISTER latency in ms under light load."""
@@ -238,20 +238,20 @@ def measure_first_node_p99_latency(
     return float(run_load_generator(first, "refresh", *options)["p99_ms"])
 
 
-def measure_full_sync(
+def _measure_full_sync(
     first: ClusterNode, second: ClusterNode, args: argparse.Namespace
-) -> MeasurementsByName:
+) -> _MeasurementsByName:
     """Measure how long the second node takes to copy all registrations: first when it is re-enabled
     under load, then when it starts empty.
     """
     second.ctl("clusterer_set_status", cluster_id=1, status=0)
     run_load_generator(first, "fill", "-u", args.phones, "-w", 256)
-    quiet_p99_ms = measure_first_node_p99_latency(first, 5, args)
-    with start_background_load(first, 5, args) as process:
+    quiet_p99_ms = _measure_first_node_p99_latency(first, 5, args)
+    with _start_background_load(first, 5, args) as process:
         time.sleep(1)
         started_at = time.monotonic()
         second.ctl("clusterer_set_status", cluster_id=1, status=1)
-        wait_until_all_replicated(first, second, args.phones)
+        _wait_until_all_replicated(first, second, args.phones)
         busy_s = time.monotonic() - started_at
         output, _ = process.communicate(timeout=60)
     loaded_p99_ms = json.loads(output.splitlines()[-1])["p99_ms"]
@@ -261,7 +261,7 @@ def measure_full_sync(
         file.unlink()
     second.start()
     started_at = time.monotonic()
-    wait_until_all_replicated(first, second, args.phones)
+    _wait_until_all_replicated(first, second, args.phones)
     idle_s = time.monotonic() - started_at
     wait_for_sync(first, second)
     return {
@@ -272,7 +272,7 @@ def measure_full_sync(
     }
 
 
-def start_background_load(
+def _start_background_load(
     first: ClusterNode, seconds: float, args: argparse.Namespace
 ) -> subprocess.Popen[str]:
     """Start a light background load on the first node."""
@@ -288,7 +288,7 @@ def start_background_load(
     return subprocess.Popen([*command, "-r", str(args.rate)], stdout=subprocess.PIPE, text=True)
 
 
-def wait_until_all_replicated(first: ClusterNode, second: ClusterNode, phones: int) -> None:
+def _wait_until_all_replicated(first: ClusterNode, second: ClusterNode, phones: int) -> None:
     """Wait until the second node has all phones."""
     if not wait_until(lambda: second.registered_user_count() >= phones, WAIT_TIMEOUT_S, 0.005):
         raise ServerFailed(
@@ -308,24 +308,24 @@ def main() -> int:
     parser.add_argument("--only", choices=("cost", "lag", "sync"), help="run only this part")
     args = parser.parse_args()
     parts = (args.only,) if args.only else ("cost", "lag", "sync")
-    results: MeasurementsByName = {}
+    results: _MeasurementsByName = {}
     with tempfile.TemporaryDirectory(prefix="replication-") as directory:
         first, second = make_cluster_pair(Path(directory), args.phones + 2 * args.users)
         sipherd = Sipherd(Path(directory), capacity=2 * args.users)
         with sipherd, first, second:
             wait_for_sync(first, second)
             if "cost" in parts:
-                results |= compare_standalone_and_pair(sipherd, first, second, args)
+                results |= _compare_standalone_and_pair(sipherd, first, second, args)
             if "lag" in parts:
                 rate = results.get("pair_per_second", 10_000) / 2
-                idle_lags = measure_replication_lag(
+                idle_lags = _measure_replication_lag(
                     (first.host, first.port), (second.host, second.port)
                 )
-                busy_lags = measure_lag_under_load(first, second, rate, args.users)
+                busy_lags = _measure_lag_under_load(first, second, rate, args.users)
                 results |= {f"idle_{name}": value for name, value in idle_lags.items()}
                 results |= {f"busy_{name}": value for name, value in busy_lags.items()}
             if "sync" in parts:
-                results |= measure_full_sync(first, second, args)
+                results |= _measure_full_sync(first, second, args)
     missed = [
         name
         for name, threshold in PASS_THRESHOLDS.items()

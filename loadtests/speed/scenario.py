@@ -25,7 +25,7 @@ from loadtests.results.command import build_option_parser
 from loadtests.speed.replication import wait_for_sync
 
 LOCATION_CAPACITY = 50_000
-LOCUST_CLASS_BY_SCENARIO = {
+_LOCUST_CLASS_BY_SCENARIO = {
     "steady": "SteadyRegistrar",
     "storm": "RegistrationStormPhone",
     "calls": "PhoneMakingMixedCalls",
@@ -46,7 +46,7 @@ def run_scenario_servers(scenario: str, directory: Path) -> Iterator[list[Sipher
         yield list(pair)
 
 
-def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.Popen[bytes]:
+def _start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.Popen[bytes]:
     """Start Locust with the simulated phones in a separate process."""
     arguments = [
         *("-f", PROJECT_ROOT / "loadtests" / "locustfile.py", "--headless"),
@@ -62,7 +62,7 @@ def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.P
             "-m",
             "locust",
             *map(str, arguments),
-            LOCUST_CLASS_BY_SCENARIO[args.scenario],
+            _LOCUST_CLASS_BY_SCENARIO[args.scenario],
         ],
         cwd=PROJECT_ROOT,
         env={**os.environ, "PYTHONPATH": str(PROJECT_ROOT)},
@@ -71,7 +71,7 @@ def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.P
 
 def main() -> int:
     parser = build_option_parser(__doc__, users=300, seconds=60)
-    parser.add_argument("scenario", choices=LOCUST_CLASS_BY_SCENARIO)
+    parser.add_argument("scenario", choices=_LOCUST_CLASS_BY_SCENARIO)
     parser.add_argument(
         "--picture", type=Path, help="PNG file for a chart of rate, latency and failures"
     )
@@ -79,7 +79,7 @@ def main() -> int:
     with (
         tempfile.TemporaryDirectory(prefix="scenario-") as directory,
         run_scenario_servers(args.scenario, Path(directory)) as nodes,
-        start_locust(args, nodes) as locust,
+        _start_locust(args, nodes) as locust,
     ):
         if len(nodes) > 1:
             time.sleep(args.seconds / 3)

@@ -60,17 +60,18 @@ from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED
 from loadtests.results.command import build_option_parser
 
-BENCHMARK_CASES_BY_GROUP: Final = {
+_BENCHMARK_CASES_BY_GROUP: Final = {
     "provider": VOIP_PROVIDER_BENCHMARKS,
     "minimal": MINIMAL_CONFIG_CASES,
     "streams": STREAM_TRANSPORT_CASES,
 }
-SUSTAINED_RATE_BENCHMARK_CASES: Final = {
+_SUSTAINED_RATE_BENCHMARK_CASES: Final = {
     f"{name}-rate": ALL_CASES[name] for name in ("trunk", "call", "refresh")
 }
-FULL_TABLES_BENCHMARK_NAME: Final = "full-tables"
-DEFAULT_CASES: Final = f"trunk-rate,provider,{FULL_TABLES_BENCHMARK_NAME}"
-WAIT_AFTER_REGISTRATION_S: Final = 1.5  # for the history entries of the phones' first registrations
+_FULL_TABLES_BENCHMARK_NAME: Final = "full-tables"
+_DEFAULT_CASES: Final = f"trunk-rate,provider,{_FULL_TABLES_BENCHMARK_NAME}"
+# for the history entries of the phones' first registrations
+_WAIT_AFTER_REGISTRATION_S: Final = 1.5
 
 
 class ServerComparisonRun:
@@ -97,9 +98,9 @@ class ServerComparisonRun:
         outcome: Future[ComparisonResult] = Future()
         try:
             with ExitStack() as cleanup:
-                if name in SUSTAINED_RATE_BENCHMARK_CASES:
+                if name in _SUSTAINED_RATE_BENCHMARK_CASES:
                     outcome.set_result(self._measure_sustained_rate(name, directory, cleanup))
-                elif name == FULL_TABLES_BENCHMARK_NAME:
+                elif name == _FULL_TABLES_BENCHMARK_NAME:
                     outcome = self._measure_cost_of_large_data_set(directory, cleanup)
                 else:
                     outcome = self._measure_cpu_cost(name, directory, cleanup)
@@ -118,7 +119,7 @@ class ServerComparisonRun:
         ]
         for deployment in deployments:
             deployment.start(cleanup)
-        time.sleep(WAIT_AFTER_REGISTRATION_S if case.needs_registrations else 0)
+        time.sleep(_WAIT_AFTER_REGISTRATION_S if case.needs_registrations else 0)
         max_ratio = 1.0 if self.args.opensips else case.max_cpu_ratio
         return self._run_rounds(deployments, case.title, max_ratio, cleanup)
 
@@ -158,7 +159,7 @@ class ServerComparisonRun:
         """
         for future in self.result_futures.values():
             future.exception()
-        case, args = SUSTAINED_RATE_BENCHMARK_CASES[name], self.args
+        case, args = _SUSTAINED_RATE_BENCHMARK_CASES[name], self.args
         services = BenchmarkHelperServices(case, directory, cleanup)
         starts = count(1)
 
@@ -207,13 +208,13 @@ def print_results(results: dict[str, ComparisonResult], chart: Path | None) -> N
     file.
     """
     costs = [result for name, result in results.items() if name in ALL_CASES]
-    rates = [result for name, result in results.items() if name in SUSTAINED_RATE_BENCHMARK_CASES]
+    rates = [result for name, result in results.items() if name in _SUSTAINED_RATE_BENCHMARK_CASES]
     if costs:
         print(report.format_cpu_time_table(costs), end="\n\n")
     if rates:
         print(report.format_latencies(rates), end="\n\n")
-    if FULL_TABLES_BENCHMARK_NAME in results:
-        print(report.format_cpu_time_table([results[FULL_TABLES_BENCHMARK_NAME]]), end="\n\n")
+    if _FULL_TABLES_BENCHMARK_NAME in results:
+        print(report.format_cpu_time_table([results[_FULL_TABLES_BENCHMARK_NAME]]), end="\n\n")
     if chart and costs:
         report.draw_chart(costs, chart)
 
@@ -224,7 +225,7 @@ def parse_arguments() -> argparse.Namespace:
     """
     parser = build_option_parser(
         __doc__,
-        rows=(DEFAULT_CASES, f"groups or rows, separated by commas: {' '.join(ALL_CASES)}"),
+        rows=(_DEFAULT_CASES, f"groups or rows, separated by commas: {' '.join(ALL_CASES)}"),
         rounds=5,
         seconds=(2.0, "duration of a round"),
         phones=(100_000, "size of the full tables"),
@@ -239,12 +240,14 @@ def parse_arguments() -> argparse.Namespace:
     )
     args = parser.parse_args()
     names = [
-        name for word in args.rows.split(",") for name in BENCHMARK_CASES_BY_GROUP.get(word, [word])
+        name
+        for word in args.rows.split(",")
+        for name in _BENCHMARK_CASES_BY_GROUP.get(word, [word])
     ]
     if unknown := set(names) - {
         *ALL_CASES,
-        *SUSTAINED_RATE_BENCHMARK_CASES,
-        FULL_TABLES_BENCHMARK_NAME,
+        *_SUSTAINED_RATE_BENCHMARK_CASES,
+        _FULL_TABLES_BENCHMARK_NAME,
     }:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     if args.opensips:

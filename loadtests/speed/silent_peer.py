@@ -37,18 +37,18 @@ USER_COUNT: Final = 5_000
 PASS_THRESHOLDS: Final = {"throughput": 0.95, "cost": 1.05, "memory_mb": 4.0, "equal_s": 5.0}
 
 
-def measure_register_burst(node: FaultInjectionNode, seconds: float) -> tuple[float, float]:
+def _measure_register_burst(node: FaultInjectionNode, seconds: float) -> tuple[float, float]:
     """Send REGISTERs at full speed; return the rate and the CPU microseconds per request."""
     result = run_load_generator(node, "refresh", "-u", USER_COUNT, "-d", seconds, "-w", 64)
     return result["per_second"], result["server_cpu_us"]
 
 
-def clusterer_memory_bytes(node: FaultInjectionNode) -> int:
+def _clusterer_memory_bytes(node: FaultInjectionNode) -> int:
     """Return the anonymous memory of a node's clusterer in bytes."""
     return processes.private_memory_bytes(node.pids_by_role()["clusterer"][0])
 
 
-def take_peer_down(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: str) -> None:
+def _take_peer_down(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: str) -> None:
     """Kill, freeze or partition the peer."""
     if outage_kind == "dead":
         peer.kill_all_processes()
@@ -58,7 +58,7 @@ def take_peer_down(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind:
         links.set_quality_of_all_links(TOTAL_LOSS_LINK_QUALITY)
 
 
-def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: str) -> None:
+def _restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: str) -> None:
     """Restart, resume or reconnect the peer."""
     if outage_kind == "dead":
         peer.start(30.0)
@@ -68,28 +68,28 @@ def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, outage_kind: s
         links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
 
-def measure_peer_outage(
+def _measure_peer_outage(
     links: LossyNodeLinks, nodes: list[FaultInjectionNode], args: argparse.Namespace
 ) -> dict[str, Any]:
     """Measure the first node before, during and after the peer's outage."""
     live_node, peer = nodes
     run_load_generator(live_node, "fill", "-u", USER_COUNT, "-w", 64)
     wait_for_convergence(nodes)
-    measure_register_burst(live_node, 1.0)
-    before = [measure_register_burst(live_node, 2.0) for _ in range(5)]
+    _measure_register_burst(live_node, 1.0)
+    before = [_measure_register_burst(live_node, 2.0) for _ in range(5)]
     wait_for_convergence(nodes)
-    memory = [clusterer_memory_bytes(live_node)]
-    take_peer_down(links, peer, args.how)
+    memory = [_clusterer_memory_bytes(live_node)]
+    _take_peer_down(links, peer, args.how)
     deadline = time.monotonic() + args.seconds
     samples = []
     while time.monotonic() < deadline:
-        samples.append(measure_register_burst(live_node, 2.0))
+        samples.append(_measure_register_burst(live_node, 2.0))
         run_load_generator(live_node, "refresh", "-u", USER_COUNT, "-d", 5, "-r", args.rate)
-        memory.append(clusterer_memory_bytes(live_node))
-    restore_peer(links, peer, args.how)
+        memory.append(_clusterer_memory_bytes(live_node))
+    _restore_peer(links, peer, args.how)
     equal_s = wait_until_nodes_agree(nodes, time.monotonic())
-    memory.append(clusterer_memory_bytes(live_node))
-    after = [measure_register_burst(live_node, 2.0) for _ in range(3)]
+    memory.append(_clusterer_memory_bytes(live_node))
+    after = [_measure_register_burst(live_node, 2.0) for _ in range(3)]
 
     def ratio(pairs: list[tuple[float, float]], index: int) -> float:
         baseline = statistics.median(item[index] for item in before)
@@ -118,7 +118,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
             wait_for_convergence(nodes)
             nodes[0].host = "127.0.0.1"  # the generator runs in this node's namespace
             with links.in_namespace(1):
-                return measure_peer_outage(links, nodes, args)
+                return _measure_peer_outage(links, nodes, args)
         finally:
             for node in nodes:
                 node.kill_all_processes()

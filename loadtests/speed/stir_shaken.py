@@ -30,11 +30,12 @@ from loadtests.machine.shaken_pki import (
 from loadtests.nodes.servers import Server, Sipherd
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
-CALLER_NUMBER, CALLEE_NUMBER = "12155551212", "12125551213"
-CALLS_IN_FLIGHT = 16
-WARM_UP_CALLS = 200
-TRANSACTION_CLEANUP_WAIT_S = 1.5  # includes the first cleanup timers that follow the final response
-BENCHMARKED_OPERATIONS = ("plain", "sign", "verify", "verify_chain")
+_CALLER_NUMBER, _CALLEE_NUMBER = "12155551212", "12125551213"
+_CALLS_IN_FLIGHT = 16
+_WARM_UP_CALLS = 200
+# includes the first cleanup timers that follow the final response
+_TRANSACTION_CLEANUP_WAIT_S = 1.5
+_BENCHMARKED_OPERATIONS = ("plain", "sign", "verify", "verify_chain")
 
 POLICY = """
 async def on_request(request):
@@ -45,12 +46,12 @@ async def on_request(request):
     else:
         request.reply(500)
 """
-POLICY_CODE_BY_OPERATION = {
+_POLICY_CODE_BY_OPERATION = {
     "plain": "True",
     "sign": 'request.attest("A")',
     "verify": "await request.verify_caller()",
 }
-KAMAILIO_CONFIG = """#!KAMAILIO
+_KAMAILIO_CONFIG = """#!KAMAILIO
 debug=-1
 log_stderror=yes
 children=2
@@ -72,7 +73,7 @@ request_route {{
     if ({check}) t_relay(); else sl_send_reply("500", "Failed");
 }}
 """
-KAMAILIO_CODE_BY_OPERATION = {
+_KAMAILIO_CODE_BY_OPERATION = {
     "plain": "1",
     "sign": 'secsipid_add_identity("$fU", "$tU", "A", "", "{url}", "{files}/shaken.key")',
     "verify": 'secsipid_check_identity("")',
@@ -80,7 +81,7 @@ KAMAILIO_CODE_BY_OPERATION = {
 }
 
 
-class SecsipidKamailio(Server):
+class _SecsipidKamailio(Server):
     """A Kamailio server configured with the secsipid module for one of the benchmarked STIR/SHAKEN
     operations.
     """
@@ -89,11 +90,11 @@ class SecsipidKamailio(Server):
 
     def __init__(self, directory: Path, files: Path, url: str, operation: str) -> None:
         super().__init__(directory)
-        check = KAMAILIO_CODE_BY_OPERATION[operation].format(url=url, files=files)
+        check = _KAMAILIO_CODE_BY_OPERATION[operation].format(url=url, files=files)
         chain_check = 5 if operation == "verify_chain" else 0  # validity period and own authorities
         self.config = directory / "kamailio.cfg"
         self.config.write_text(
-            KAMAILIO_CONFIG.format(
+            _KAMAILIO_CONFIG.format(
                 port=self.port, folder=directory, files=files, chain_check=chain_check, check=check
             )
         )
@@ -103,11 +104,11 @@ class SecsipidKamailio(Server):
         return ["kamailio", "-DD", "-E", *memory, "-f", str(self.config), "-Y", str(self.directory)]
 
 
-def create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Server:
+def _create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Server:
     """Create a sipherd server whose policy performs one of the benchmarked STIR/SHAKEN operations
     on each call.
     """
-    (directory / "policy.py").write_text(POLICY.format(check=POLICY_CODE_BY_OPERATION[operation]))
+    (directory / "policy.py").write_text(POLICY.format(check=_POLICY_CODE_BY_OPERATION[operation]))
     settings = (
         f'[routing]\nscript = "policy.py"\n[stir]\nkey = "{files}/shaken.key"\n'
         f'certificate_url = "{url}"\nauthorities = "{files}/ca.pem"\nrepositories = ["127.0.0.1"]\n'
@@ -115,7 +116,7 @@ def create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Se
     return Sipherd(directory, settings=settings)
 
 
-class BenchmarkCallGenerator:
+class _BenchmarkCallGenerator:
     """Places test calls through the server, acting as both the caller and the callee on one
     socket.
     """
@@ -131,10 +132,10 @@ class BenchmarkCallGenerator:
     def build_invite(self, call_number: int, header: str) -> bytes:
         """Return the INVITE of a call."""
         return (
-            f"INVITE sip:{CALLEE_NUMBER}@{self.address} SIP/2.0\r\n"
+            f"INVITE sip:{_CALLEE_NUMBER}@{self.address} SIP/2.0\r\n"
             f"Via: SIP/2.0/UDP {self.address};branch=z9hG4bK{call_number}\r\nMax-Forwards: 70\r\n"
-            f"From: <sip:{CALLER_NUMBER}@example.com>;tag=a\r\n"
-            f"To: <sip:{CALLEE_NUMBER}@example.com>\r\n"
+            f"From: <sip:{_CALLER_NUMBER}@example.com>;tag=a\r\n"
+            f"To: <sip:{_CALLEE_NUMBER}@example.com>\r\n"
             f"Call-ID: {call_number}\r\nCSeq: 1 INVITE\r\nContact: <sip:{self.address}>\r\n"
             f"{header}Content-Length: 0\r\n\r\n"
         ).encode()
@@ -145,7 +146,7 @@ class BenchmarkCallGenerator:
         """
         unsent, open_calls = list(headers), set()
         while unsent or open_calls:
-            while unsent and len(open_calls) < CALLS_IN_FLIGHT:
+            while unsent and len(open_calls) < _CALLS_IN_FLIGHT:
                 self.started_call_count += 1
                 open_calls.add(self.started_call_count)
                 self.sock.send(self.build_invite(self.started_call_count, unsent.pop()))
@@ -171,16 +172,16 @@ def cpu_seconds(server: Server) -> float:
     return sum(map(processes.process_cpu_seconds, processes.process_tree_pids(server.pid)))
 
 
-def measure_cpu_us_per_call(server: Server, operation: str, headers: list[str]) -> float:
+def _measure_cpu_us_per_call(server: Server, operation: str, headers: list[str]) -> float:
     """Start a server, fill its caches, and return its CPU time for each further call."""
     with server, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        driver = BenchmarkCallGenerator(sock, server, operation != "plain")
+        driver = _BenchmarkCallGenerator(sock, server, operation != "plain")
         driver.place_calls(headers[:1])  # Kamailio's workers must not write the cache file at once
-        driver.place_calls(headers[1:WARM_UP_CALLS])
+        driver.place_calls(headers[1:_WARM_UP_CALLS])
         cpu_before = cpu_seconds(server)
-        driver.place_calls(headers[WARM_UP_CALLS:])
-        time.sleep(TRANSACTION_CLEANUP_WAIT_S)
-        return (cpu_seconds(server) - cpu_before) / (len(headers) - WARM_UP_CALLS) * 1e6
+        driver.place_calls(headers[_WARM_UP_CALLS:])
+        time.sleep(_TRANSACTION_CLEANUP_WAIT_S)
+        return (cpu_seconds(server) - cpu_before) / (len(headers) - _WARM_UP_CALLS) * 1e6
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
@@ -191,19 +192,19 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     provider = issue_signer_certificate("1234", issue_ca_certificate("Intermediate", root))
     (directory / "ca.pem").write_bytes(root.chain_pem)
     (directory / "shaken.key").write_bytes(provider.key_pem)
-    servers = [("sipherd", create_sipherd), ("kamailio", SecsipidKamailio)]
+    servers = [("sipherd", _create_sipherd), ("kamailio", _SecsipidKamailio)]
     samples: dict[str, list[float]] = {}
     with CertificateRepository() as repository:
         url = repository.publish("/1234.pem", provider.chain_pem)
         for number, operation in (
-            (n, item) for n in range(args.rounds) for item in BENCHMARKED_OPERATIONS
+            (n, item) for n in range(args.rounds) for item in _BENCHMARKED_OPERATIONS
         ):
             for name, create in servers[:: -1 if number % 2 else 1]:
-                if name == "sipherd" and operation not in POLICY_CODE_BY_OPERATION:
+                if name == "sipherd" and operation not in _POLICY_CODE_BY_OPERATION:
                     continue
-                headers = [""] * (WARM_UP_CALLS + args.calls)
+                headers = [""] * (_WARM_UP_CALLS + args.calls)
                 if operation.startswith("verify"):
-                    claims = shaken_claims(CALLER_NUMBER, CALLEE_NUMBER, time.time())
+                    claims = shaken_claims(_CALLER_NUMBER, _CALLEE_NUMBER, time.time())
                     headers = [
                         f"Identity: {provider.sign_identity_header(url, claims)}\r\n"
                         for _ in headers
@@ -211,12 +212,12 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
                 server_directory = directory / f"{name}-{operation}-{number}"
                 server_directory.mkdir()
                 server = create(server_directory, directory, url, operation)
-                cost = measure_cpu_us_per_call(server, operation, headers)
+                cost = _measure_cpu_us_per_call(server, operation, headers)
                 samples.setdefault(f"{name}_{operation}", []).append(round(cost, 1))
     medians = {name: statistics.median(item) for name, item in samples.items()}
     ratios = {
         operation: round(medians[f"sipherd_{operation}"] / medians[f"kamailio_{operation}"], 2)
-        for operation in POLICY_CODE_BY_OPERATION
+        for operation in _POLICY_CODE_BY_OPERATION
     }
     report = {"median_us": medians, "ratios": ratios, "samples_us": samples}
     return report, ratios["sign"] <= 1 and ratios["verify"] <= 1

@@ -36,10 +36,10 @@ from loadtests.results.command import build_option_parser
 from workers.storage.database import make_engine
 from workers.storage.setup import create_tables
 
-MIN_GROUP_COMMIT_SPEEDUP, MAX_STARTUP_LOAD_TIME_S = 8.0, 3.0
+_MIN_GROUP_COMMIT_SPEEDUP, _MAX_STARTUP_LOAD_TIME_S = 8.0, 3.0
 
 
-def measure_single_commit_rate(url: str, seconds: float) -> float:
+def _measure_single_commit_rate(url: str, seconds: float) -> float:
     """Return the rate of single-row transactions on one connection."""
     engine = make_engine(make_url(url))
     commit_count, deadline = 0, time.monotonic() + seconds
@@ -59,7 +59,7 @@ def measure_single_commit_rate(url: str, seconds: float) -> float:
     return commit_count / seconds
 
 
-def run_register_load(
+def _run_register_load(
     node: StorageNode, phones: int, window: int, seconds: float
 ) -> dict[str, Any]:
     """Send REGISTER refreshes for `phones` phones, at most `window` at a time, and return the load
@@ -90,29 +90,32 @@ def run_register_load(
     return dict(json.loads(process.stdout))
 
 
-def measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
+def _measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
     """Compare the server's rate of write-through REGISTERs with the database's rate of single-row
     commits; return True if the required ratio is reached.
     """
     url = server.url("load")
     create_tables(url)
-    single_rate = measure_single_commit_rate(url, 3.0)
-    node = create_write_through_node(directory, url, args.phones)
+    single_rate = _measure_single_commit_rate(url, 3.0)
+    node = _create_write_through_node(directory, url, args.phones)
     try:
         node.start()
         assert server.process is not None
         pids = {"storage process": node.storage_pid(), "MariaDB": server.process.pid}
         cpu_before = {name: tree_cpu_seconds(pid) for name, pid in pids.items()}
-        result = run_register_load(node, args.phones, args.window, args.seconds)
+        result = _run_register_load(node, args.phones, args.window, args.seconds)
         cpu_used = {name: tree_cpu_seconds(pid) - cpu_before[name] for name, pid in pids.items()}
         rate = float(result["per_second"])
-        single_rate_after = measure_single_commit_rate(url, 3.0)
+        single_rate_after = _measure_single_commit_rate(url, 3.0)
         rows = node.read_statistic("storage:rows_written") / max(
             1, node.read_statistic("storage:transactions")
         )
     finally:
         node.cleanup()
-    best_rate, threshold = max(single_rate, single_rate_after), args.bar or MIN_GROUP_COMMIT_SPEEDUP
+    best_rate, threshold = (
+        max(single_rate, single_rate_after),
+        args.bar or _MIN_GROUP_COMMIT_SPEEDUP,
+    )
     print(f"single-row commits/s   {single_rate:8.0f} before, {single_rate_after:.0f} after")
     print(f"REGISTERs/s            {rate:8.0f}")
     print(f"CPU time, sipherd {float(result['server_cpu_us']):7.1f} us per REGISTER")
@@ -124,7 +127,7 @@ def measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.N
     return rate >= threshold * best_rate
 
 
-def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
+def _measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
     """Time the loading of all rows at startup; return True if the target is met."""
     url = server.url("load")
     create_tables(url)
@@ -137,7 +140,7 @@ def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.N
     )
     while batch := ",".join(islice(rows, 5_000)):
         server.execute_sql(f"INSERT INTO location ({columns}) VALUES {batch}", "load")
-    node = create_write_through_node(directory, url, phones)
+    node = _create_write_through_node(directory, url, phones)
     try:
         node.start()
         started_at = time.monotonic()
@@ -148,14 +151,14 @@ def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.N
         missing = [n for n in (1, phones // 2, phones) if not node.is_registered(f"u{n}")]
     finally:
         node.cleanup()
-    threshold = args.bar or MAX_STARTUP_LOAD_TIME_S
+    threshold = args.bar or _MAX_STARTUP_LOAD_TIME_S
     print(f"rows                   {phones:8d}{'  MISSING ' + str(missing) if missing else ''}")
     print(f"seconds until loaded   {elapsed_s:8.2f}   (bar {threshold})")
     print(f"CPU seconds            {cpu:8.2f}")
     return elapsed_s <= threshold and not missing
 
 
-def create_write_through_node(directory: Path, url: str, phones: int) -> StorageNode:
+def _create_write_through_node(directory: Path, url: str, phones: int) -> StorageNode:
     """Create a server that writes each registration to the database at `url` before it responds.
     Its location table has room for `phones` phones.
     """
@@ -180,7 +183,7 @@ def main() -> int:
         server = MariaDb(directory)
         try:
             server.start()
-            measure = measure_startup_load_time if args.load else measure_commit_throughput
+            measure = _measure_startup_load_time if args.load else _measure_commit_throughput
             return 0 if measure(directory, server, args) else 1
         finally:
             server.stop()

@@ -19,7 +19,7 @@ from loadtests.databases.empty_databases import empty_database_factory
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 
-def time_db_command(config: Path, *arguments: str) -> tuple[LoadTestJsonReport, str]:
+def _time_db_command(config: Path, *arguments: str) -> tuple[LoadTestJsonReport, str]:
     """Run a `sipherd db` command; return its elapsed and CPU time, and its output. The database
     server's CPU time is not included.
     """
@@ -43,10 +43,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
             for step in ("add", "change"):
                 rows = (f"user{n},example.com,{step}-{n}\n" for n in range(args.users))
                 file.write_text("username,domain,password\n" + "".join(rows))
-                times[step], _ = time_db_command(config, "import", str(file))
-            times["export"], exported = time_db_command(config, "export")
+                times[step], _ = _time_db_command(config, "import", str(file))
+            times["export"], exported = _time_db_command(config, "export")
             file.write_text(exported)
-            times["unchanged"], summary = time_db_command(config, "import", str(file))
+            times["unchanged"], summary = _time_db_command(config, "import", str(file))
             is_unchanged &= f"0 added, 0 changed, {args.users} unchanged" in summary
     return report, is_unchanged
 

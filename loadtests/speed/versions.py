@@ -28,7 +28,7 @@ from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.results.command import build_option_parser, run_and_report
 
 
-def measure_cpu_of_both_versions(
+def _measure_cpu_of_both_versions(
     case: BenchmarkCase, other_root: Path, directory: Path, pairs: int, seconds: float
 ) -> list[tuple[float, float]]:
     """Start two versions of sipherd and load them alternately with the benchmark case `case`.
@@ -54,7 +54,7 @@ def measure_cpu_of_both_versions(
     return list(zip(meters[0].cpu_us_per_operation, meters[1].cpu_us_per_operation, strict=True))
 
 
-def summarize_cpu_comparison(costs: list[tuple[float, float]]) -> dict[str, Any]:
+def _summarize_cpu_comparison(costs: list[tuple[float, float]]) -> dict[str, Any]:
     """Summarize the CPU times of two sipherd versions, given as (this version, other version) for
     each pair of runs. Return each version's median, and the median ratio with its 95 % confidence
     interval.
@@ -79,12 +79,12 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     for start in range(1, args.starts + 1):
         for name, all_pairs in costs.items():
             path = directory / f"{name}-{start}"
-            pairs = measure_cpu_of_both_versions(
+            pairs = _measure_cpu_of_both_versions(
                 ALL_CASES[name], other_root, path, count, args.seconds
             )
             all_pairs.extend(pairs)
-            print(f"start {start}, {name}: {summarize_cpu_comparison(pairs)}", file=sys.stderr)
-    report = {mode: summarize_cpu_comparison(pairs) for mode, pairs in costs.items()}
+            print(f"start {start}, {name}: {_summarize_cpu_comparison(pairs)}", file=sys.stderr)
+    report = {mode: _summarize_cpu_comparison(pairs) for mode, pairs in costs.items()}
     return report, all(row["between"][0] <= 1 for row in report.values())
 
 

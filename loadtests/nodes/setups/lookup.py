@@ -6,8 +6,8 @@ import sipherd
 
 # set by the benchmark
 LOOKUP_BACKEND, HTTP_HOST_PORT, GATEWAY = "table", "127.0.0.1:8080", "127.0.0.2:5060"
-SQL_TO_FIND_GATEWAY = "SELECT gateway FROM numbers WHERE number = :number"
-MAX_CALLS_PER_NUMBER = 1_000_000
+_SQL_TO_FIND_GATEWAY = "SELECT gateway FROM numbers WHERE number = :number"
+_MAX_CALLS_PER_NUMBER = 1_000_000
 
 
 @sipherd.on_request("INVITE")
@@ -15,11 +15,13 @@ async def call(request: sipherd.Request) -> None:
     number = request.uri.user
     gateway: object = None
     if LOOKUP_BACKEND == "sql":
-        gateway = (await request.sql_query(SQL_TO_FIND_GATEWAY, number=number)).first.get("gateway")
+        gateway = (await request.sql_query(_SQL_TO_FIND_GATEWAY, number=number)).first.get(
+            "gateway"
+        )
     elif LOOKUP_BACKEND == "http":
         response = await request.http_get(f"http://{HTTP_HOST_PORT}/gateway?number={number}")
         gateway = response.body.decode() if response.ok else None
-    elif request.table("calls").increment(number) < MAX_CALLS_PER_NUMBER:
+    elif request.table("calls").increment(number) < _MAX_CALLS_PER_NUMBER:
         gateway = GATEWAY
     if gateway:
         request.relay(f"sip:{number}@{gateway}")

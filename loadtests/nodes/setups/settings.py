@@ -9,7 +9,7 @@ from typing import Final
 from loadtests.databases.subscribers import PASSWORD
 
 SETUPS_DIR: Final = Path(__file__).parent
-TUTORIAL_POLICY: Final = SETUPS_DIR.parents[2] / "docs" / "provider.md"
+_TUTORIAL_POLICY: Final = SETUPS_DIR.parents[2] / "docs" / "provider.md"
 SUBSCRIBER_NUMBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
 # Rows of the `address` table: the load generator's address, and others that never call.
 PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1, 231)))
@@ -21,7 +21,7 @@ def provider_policy(statement: str = "", uses_lcr: bool = False) -> str:
 
     With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
     """
-    policy: str = re.findall(r"^```python\n(.*?)^```", TUTORIAL_POLICY.read_text(), re.M | re.S)[0]
+    policy: str = re.findall(r"^```python\n(.*?)^```", _TUTORIAL_POLICY.read_text(), re.M | re.S)[0]
     if statement:
         policy = replace_once(
             policy, r"^    if number.startswith\(OURS\)", rf"    {statement}\n\g<0>"

@@ -2,14 +2,14 @@
 
 import sipherd
 
-PBX_GROUP = 1  # in the `address` table
+_PBX_GROUP = 1  # in the `address` table
 MAX_CALLS = MAX_CPS = 100_000  # per PBX; checked on every call, but never reached
-ASSERTED_IDENTITY = "<sip:+49305550@example.com>"
+_ASSERTED_IDENTITY = "<sip:+49305550@example.com>"
 
 
 @sipherd.on_request("INVITE")
 async def route_pbx_call(request: sipherd.Request) -> None:
-    pbx = request.check_source_address(PBX_GROUP)
+    pbx = request.check_source_address(_PBX_GROUP)
     if pbx is None:
         request.reply(403)
         return
@@ -25,6 +25,6 @@ async def route_pbx_call(request: sipherd.Request) -> None:
         elif number.startswith("0"):
             request.change_uri(user="+49" + number[1:])
         del request.headers["User-Agent"]
-        request.headers["P-Asserted-Identity"] = ASSERTED_IDENTITY
+        request.headers["P-Asserted-Identity"] = _ASSERTED_IDENTITY
         request.headers.add("X-Account", account)
         await request.relay_to("carriers")

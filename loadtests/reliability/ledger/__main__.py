@@ -37,8 +37,8 @@ from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
-DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
-INJECTOR_BY_FAULT_NAME: Final = {
+_DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
+_INJECTOR_BY_FAULT_NAME: Final = {
     "calm": ProviderPair.run_without_fault,
     "move": ProviderPair.inject_virtual_ip_move,
     "kill": ProviderPair.inject_power_loss,
@@ -49,13 +49,13 @@ INJECTOR_BY_FAULT_NAME: Final = {
     "isolate": ProviderPair.inject_node_isolation,
     "split": ProviderPair.inject_split_brain,
 }
-MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
-PHONE_SOCKET_LIFETIME_S: Final = 240.0  # longer than any call
-CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
-MAX_PRINTED_CALL_TRACES: Final = 20  # failed calls whose messages are printed
-PHONE_NUMBERS_PER_CALL: Final = 3
+_MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
+_PHONE_SOCKET_LIFETIME_S: Final = 240.0  # longer than any call
+_CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
+_MAX_PRINTED_CALL_TRACES: Final = 20  # failed calls whose messages are printed
+_PHONE_NUMBERS_PER_CALL: Final = 3
 # added to a call's planned duration, to estimate the number of users
-MAX_RECOVERY_TIME_PER_FAULT_S: Final = 30.0
+_MAX_RECOVERY_TIME_PER_FAULT_S: Final = 30.0
 
 
 class UserAgentSocketDriver:
@@ -96,7 +96,7 @@ class UserAgentSocketDriver:
         sock.bind(agent.address)
         self._selector.register(sock, selectors.EVENT_READ, agent)
         if agent.role == "phone":
-            self.scheduler.call_later(PHONE_SOCKET_LIFETIME_S, self._close_socket, agent)
+            self.scheduler.call_later(_PHONE_SOCKET_LIFETIME_S, self._close_socket, agent)
 
     def _close_socket(self, agent: UserAgent) -> None:
         with self._sockets.pop(agent) as sock:
@@ -120,7 +120,7 @@ class UserAgentSocketDriver:
         )
 
 
-def find_leftover_call_state(pair: ProviderPair) -> Iterator[str]:
+def _find_leftover_call_state(pair: ProviderPair) -> Iterator[str]:
     """Yield the dialogs and call counts that the nodes still have."""
     for node in pair.nodes:
         for dialog in node.ctl("dlg_list")["Dialogs"]:
@@ -136,13 +136,13 @@ def find_leftover_call_state(pair: ProviderPair) -> Iterator[str]:
                 yield f"stuck count: {calls} for {name} on node {node.node_number}"
 
 
-def audit_calls(network: UserAgentSocketDriver, pair: ProviderPair) -> audit.AuditResult:
+def _audit_calls(network: UserAgentSocketDriver, pair: ProviderPair) -> audit.AuditResult:
     """Compare the calls that the user agents observed with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
         times = [timestamp for timestamp, _ in network.message_log_by_call[call]]
         return any(
-            abs(timestamp - cut) <= MAX_REPLICATION_LAG_S
+            abs(timestamp - cut) <= _MAX_REPLICATION_LAG_S
             for cut in pair.replication_outage_start_times
             for timestamp in times
         )
@@ -161,7 +161,7 @@ def audit_calls(network: UserAgentSocketDriver, pair: ProviderPair) -> audit.Aud
     )
 
 
-def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
+def _inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
     """Inject the faults one after another, and let the nodes recover in between."""
     for name in names:
         print(
@@ -169,7 +169,7 @@ def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
             file=sys.stderr,
             flush=True,
         )
-        INJECTOR_BY_FAULT_NAME[name](pair, seconds)
+        _INJECTOR_BY_FAULT_NAME[name](pair, seconds)
         pair.wait_until_stable()
 
 
@@ -189,19 +189,21 @@ def place_calls(
     def is_finished() -> bool:
         if not all(call.has_ended for call in network.simulated_agents_and_calls.calls.values()):
             return False
-        return not audit_calls(network, pair).lacks_cdrs and not any(find_leftover_call_state(pair))
+        return not _audit_calls(network, pair).lacks_cdrs and not any(
+            _find_leftover_call_state(pair)
+        )
 
     with ThreadPoolExecutor(1) as thread:
-        faults = thread.submit(inject_faults, pair, args.faults.split(","), args.seconds)
+        faults = thread.submit(_inject_faults, pair, args.faults.split(","), args.seconds)
         place_call()
         network.run_until(faults.done)
     faults.result()
-    deadline = time.monotonic() + CALL_DRAIN_TIMEOUT_S
+    deadline = time.monotonic() + _CALL_DRAIN_TIMEOUT_S
     network.run_until(lambda: time.monotonic() > deadline or is_finished())
 
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
-    longest_s = (args.faults.count(",") + 1) * (args.seconds + MAX_RECOVERY_TIME_PER_FAULT_S)
+    longest_s = (args.faults.count(",") + 1) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S)
     with (
         NamespaceNetwork() as network,
         closing(ProviderPair(network, directory, args.keepalived)) as pair,
@@ -209,19 +211,19 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
         closing(UserAgentSocketDriver(args.seed)) as agent_network,
     ):
         with ThreadPoolExecutor(1) as thread:  # the carriers must respond to health checks
-            users = int(PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
+            users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
             start_future = thread.submit(pair.start, users)
             agent_network.run_until(start_future.done)
         start_future.result()
         place_calls(agent_network, pair, args)
-        verdict = audit_calls(agent_network, pair)
-        problems = [*map(str, verdict.violations), *find_leftover_call_state(pair)]
+        verdict = _audit_calls(agent_network, pair)
+        problems = [*map(str, verdict.violations), *_find_leftover_call_state(pair)]
         problems += [
             f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()
         ]
     for node in pair.nodes if problems else ():
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)
-    for violation in verdict.violations[:MAX_PRINTED_CALL_TRACES]:
+    for violation in verdict.violations[:_MAX_PRINTED_CALL_TRACES]:
         messages = agent_network.message_log_by_call[
             violation.call and (violation.call.call_before_transfer or violation.call)
         ]
@@ -246,7 +248,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
 def main() -> int:
     parser = build_option_parser(
         __doc__,
-        faults=(DEFAULT_FAULTS, "the faults to inject, in order"),
+        faults=(_DEFAULT_FAULTS, "the faults to inject, in order"),
         seconds=(8.0, "the duration of each fault"),
         rate=(3.0, "calls per second"),
         seed=1,

@@ -15,10 +15,10 @@ from loadtests.reliability.ledger.scheduler import Scheduler
 DOMAIN: Final = "example.com"
 PASSWORD: Final = "ledger"
 TIMEOUT_PSEUDO_STATUS: Final = 1  # pseudo status: no final response arrived
-MAX_DIGEST_CHALLENGES: Final = 3
+_MAX_DIGEST_CHALLENGES: Final = 3
 # Without REFER, the server carries out transfers itself.
-ALLOW_HEADER: Final = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
-CHALLENGE_HEADER: Final = (
+_ALLOW_HEADER: Final = "Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, NOTIFY, UPDATE\r\n"
+_CHALLENGE_HEADER: Final = (
     'Proxy-Authenticate: Digest realm="carrier", nonce="4e6f6e6365", qop="auth"\r\n'
 )
 
@@ -181,7 +181,7 @@ class UserAgent:
             credentials = Credentials(self.user, PASSWORD)
             if (
                 response
-                and challenge_count < MAX_DIGEST_CHALLENGES
+                and challenge_count < _MAX_DIGEST_CHALLENGES
                 and credentials.store_challenge(response)
             ):
                 auth_header = credentials.authorization_header(
@@ -357,7 +357,7 @@ class UserAgent:
             return
         self._invite_transactions[_invite_key(request)] = transaction
         if self.requires_auth_for_calls and not request.get("proxy-authorization"):
-            self._respond(transaction, 407, CHALLENGE_HEADER)
+            self._respond(transaction, 407, _CHALLENGE_HEADER)
             return
         tag = self._new_unique_id()
         local, remote = f"{request.get('to')};tag={tag}", request.get("from")
@@ -449,7 +449,7 @@ def _build_final_headers_and_body(has_sdp: bool) -> str:
     if not has_sdp:
         return "Content-Length: 0\r\n\r\n"
     return (
-        f"{ALLOW_HEADER}Content-Type: application/sdp\r\n"
+        f"{_ALLOW_HEADER}Content-Type: application/sdp\r\n"
         f"Content-Length: {len(SAMPLE_AUDIO_SDP)}\r\n\r\n{SAMPLE_AUDIO_SDP}"
     )
 

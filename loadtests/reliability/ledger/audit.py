@@ -14,11 +14,11 @@ from loadtests.reliability.ledger.agent import DOMAIN, Leg
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, Traffic
 from proxy.dialog.supersession import call_key_of_cdr, cdr_precedence
 
-RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
+_RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.
-MAX_FAILOVER_DELAY_S: Final = 10.0
-CDR_DURATION_TOLERANCE_S: Final = 1.0
-MISSING_CDR_VIOLATION_TEXT: Final = "CDR missing"
+_MAX_FAILOVER_DELAY_S: Final = 10.0
+_CDR_DURATION_TOLERANCE_S: Final = 1.0
+_MISSING_CDR_VIOLATION_TEXT: Final = "CDR missing"
 
 Cdr = Mapping[str, Any]
 
@@ -50,7 +50,7 @@ class AuditResult(NamedTuple):
     @property
     def lacks_cdrs(self) -> bool:
         """True if a call has no CDR, perhaps because it has not been written yet."""
-        return any(violation.text == MISSING_CDR_VIOLATION_TEXT for violation in self.violations)
+        return any(violation.text == _MISSING_CDR_VIOLATION_TEXT for violation in self.violations)
 
 
 def audit_traffic(
@@ -78,13 +78,13 @@ def audit_traffic(
     for call in traffic.calls.values():
         original_call = call.call_before_transfer or call
         has_failed = any(
-            any(find_call_violations(x))
+            any(_find_call_violations(x))
             for x in (original_call, original_call.transfer_target_call)
             if x is not None
         )
-        call_faults = [*find_call_violations(call)]
+        call_faults = [*_find_call_violations(call)]
         cdr_faults = [
-            *find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))
+            *_find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))
         ]
         faults = call_faults + cdr_faults
         if faults and was_unreplicated(original_call):
@@ -95,7 +95,7 @@ def audit_traffic(
     return AuditResult(violations, permitted_failures, len(all_cdrs) - len(merged))
 
 
-def find_call_violations(call: Call) -> Iterator[str]:
+def _find_call_violations(call: Call) -> Iterator[str]:
     """Yield the ways in which a call did not go as planned for its parties."""
     yield from (f"failed: {problem}" for problem in call.problems)
     if call.problems or (
@@ -140,7 +140,7 @@ def _find_teardown_violations(call: Call, callee: Leg) -> Iterator[str]:
 def _find_ringing_violations(call: Call) -> Iterator[str]:
     caller_done_at = call.cancelled_at or (call.caller.final_response_at if call.caller else 0.0)
     for leg in call.callees:
-        limit = max(caller_done_at, leg.started_at) + MAX_FAILOVER_DELAY_S
+        limit = max(caller_done_at, leg.started_at) + _MAX_FAILOVER_DELAY_S
         if not leg.invite_final_status or (
             leg.invite_final_status == 487 and caller_done_at and leg.final_response_at > limit
         ):
@@ -148,14 +148,14 @@ def _find_ringing_violations(call: Call) -> Iterator[str]:
     if call.scenario_name == "unanswered" and len(call.callees) > 1:
         ringing_s = call.callees[-1].started_at - call.callees[0].started_at
         if (
-            not RING_TIMEOUT_S - MAX_FAILOVER_DELAY_S
+            not _RING_TIMEOUT_S - _MAX_FAILOVER_DELAY_S
             <= ringing_s
-            <= RING_TIMEOUT_S + MAX_FAILOVER_DELAY_S / 2
+            <= _RING_TIMEOUT_S + _MAX_FAILOVER_DELAY_S / 2
         ):
             yield f"ring timeout wrong: voicemail was called after {ringing_s:.0f} s"
 
 
-def find_cdr_violations(
+def _find_cdr_violations(
     call: Call, cdrs: Sequence[Cdr], has_failed: bool, is_split: bool = False
 ) -> Iterator[str]:
     """Yield the ways in which a call's CDRs differ from what its parties observed.
@@ -167,7 +167,7 @@ def find_cdr_violations(
     if len(cdrs) > 1:
         yield f"CDRs conflict: {[_summarize_cdr(item) for item in cdrs]}"
     elif not cdrs and call.callees:
-        yield MISSING_CDR_VIOLATION_TEXT
+        yield _MISSING_CDR_VIOLATION_TEXT
     elif cdrs and not has_failed:
         cdr, answered = cdrs[0], call.answered_legs
         status = 200 if call.caller is None else call.caller.invite_final_status
@@ -190,9 +190,9 @@ def _find_billing_violations(call: Call, callee: Leg, cdr: Cdr, is_split: bool) 
     min_duration_s = original_call.hung_up_at - confirmed_at
     max_duration_s = last_at - callee.final_response_at
     if (
-        not min_duration_s - CDR_DURATION_TOLERANCE_S
+        not min_duration_s - _CDR_DURATION_TOLERANCE_S
         <= cdr["duration"]
-        <= max_duration_s + CDR_DURATION_TOLERANCE_S
+        <= max_duration_s + _CDR_DURATION_TOLERANCE_S
     ):
         expected = f"{min_duration_s:.1f} to {max_duration_s:.1f} s"
         yield f"duration wrong: {expected}, but it says {_summarize_cdr(cdr)}"

@@ -26,8 +26,8 @@ from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables, run_in_db_transaction
 from workers.storage.subscribers import build_password_write, write_users
 
-ROUTER_IP: Final = "192.0.2.1"
-NODE_STATE_CHANGE_TIMEOUT_S: Final = 60.0
+_ROUTER_IP: Final = "192.0.2.1"
+_NODE_STATE_CHANGE_TIMEOUT_S: Final = 60.0
 
 
 class ProviderNode(Sipherd):
@@ -44,7 +44,7 @@ class ProviderNode(Sipherd):
         network.run_ip_command(
             node_number, "addr", "add", f"{setup.NODE_IPS[node_number]}/24", "dev", "eth0"
         )
-        network.run_ip_command(node_number, "route", "add", "default", "via", ROUTER_IP)
+        network.run_ip_command(node_number, "route", "add", "default", "via", _ROUTER_IP)
 
     def configure(self, peer: ProviderNode) -> None:
         """Write the configuration and the policy, and create the database."""
@@ -75,7 +75,7 @@ class ProviderNode(Sipherd):
         synchronised.
         """
         if not wait_until(
-            lambda: self._health() is HealthStatus.SERVING, NODE_STATE_CHANGE_TIMEOUT_S, 0.2
+            lambda: self._health() is HealthStatus.SERVING, _NODE_STATE_CHANGE_TIMEOUT_S, 0.2
         ):
             raise ServerFailed(f"node {self.node_number}: {check_health(self.runtime_dir).reason}")
 
@@ -157,7 +157,7 @@ class ProviderNode(Sipherd):
         """Stop keepalived. Only after a clean stop has it released the virtual IP."""
         if is_clean and self._keepalived_processes:
             self._keepalived_processes[-1].terminate()
-            self._keepalived_processes[-1].wait(NODE_STATE_CHANGE_TIMEOUT_S)
+            self._keepalived_processes[-1].wait(_NODE_STATE_CHANGE_TIMEOUT_S)
         while self._keepalived_processes:
             process = self._keepalived_processes.pop()
             if process.poll() is None:
@@ -173,7 +173,7 @@ class ProviderPair:
         network.run_ip_command(
             PHONES_NAMESPACE, "link", "set", "br0", "address", "02:00:00:00:00:01"
         )
-        for address in (f"{ROUTER_IP}/24", PHONES_IP, *GATEWAY_IP_BY_ROLE.values()):
+        for address in (f"{_ROUTER_IP}/24", PHONES_IP, *GATEWAY_IP_BY_ROLE.values()):
             network.run_ip_command(PHONES_NAMESPACE, "addr", "add", address, "dev", "br0")
         self.nodes = [
             ProviderNode(network, directory / str(node_ip), node_ip) for node_ip in setup.NODE_IPS
@@ -210,7 +210,9 @@ class ProviderPair:
             for node in self.nodes:
                 node.wait_until_healthy()
         if not wait_until(
-            lambda: sum(x.has_virtual_ip for x in self.nodes) == 1, NODE_STATE_CHANGE_TIMEOUT_S, 0.2
+            lambda: sum(x.has_virtual_ip for x in self.nodes) == 1,
+            _NODE_STATE_CHANGE_TIMEOUT_S,
+            0.2,
         ):
             raise ServerFailed("the virtual IP is not on exactly one node")
         self.active_node, self.standby_node = sorted(
@@ -274,7 +276,7 @@ class ProviderPair:
         """
         self.active_node.stop_keepalived(is_clean=True)
         self._simulate_keepalived_failover(self.standby_node)
-        self.active_node.stop(NODE_STATE_CHANGE_TIMEOUT_S)
+        self.active_node.stop(_NODE_STATE_CHANGE_TIMEOUT_S)
         time.sleep(seconds)
         self._boot(self.active_node)
 
@@ -323,7 +325,7 @@ class ProviderPair:
         file.rename(f"{file}.{time.monotonic_ns()}")
         file.mkdir()
         if self._uses_keepalived and not wait_until(
-            lambda: self.standby_node.has_virtual_ip, NODE_STATE_CHANGE_TIMEOUT_S, 0.2
+            lambda: self.standby_node.has_virtual_ip, _NODE_STATE_CHANGE_TIMEOUT_S, 0.2
         ):
             raise ServerFailed("the virtual IP stays with a node that cannot write CDRs")
         time.sleep(seconds)

@@ -10,7 +10,7 @@ from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, VIRTUAL_IP
 
 NODE_IPS: Final = {1: "192.0.2.10", 2: "192.0.2.11"}
-IN_DIALOG_PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
+_IN_DIALOG_PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
 CDR_FILE: Final = "cdr.jsonl"
 _LINE_AFTER_TOPOLOGY_HIDING: Final = "    if number.startswith(OURS):\n"
 _TOPOLOGY_HIDING_LINES: Final = (
@@ -52,7 +52,7 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     """
     server, cluster = _read_tutorial("toml")
     dialog = f'cdr_file = "{directory / CDR_FILE}"\n'
-    dialog += f"options_ping_interval = {IN_DIALOG_PING_INTERVAL_S}\n"
+    dialog += f"options_ping_interval = {_IN_DIALOG_PING_INTERVAL_S}\n"
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
     peer = 3 - node
     secure = [("peer_keys = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]

@@ -28,8 +28,8 @@ VIRTUAL_IP: Final = "192.0.2.100"
 PHONES_IP: Final = "198.51.100.1"
 GATEWAY_IP_BY_ROLE: Final = {"north": "203.0.113.1", "south": "203.0.113.2", "box": "192.0.2.20"}
 SUBSCRIBER_PREFIX, LANDLINE_PREFIX, MOBILE_PREFIX = "+4930555", "+4940777", "+4917777"
-FIRST_PHONE_PORT: Final = 10_000
-NO_FINAL_RESPONSE: Final = 0  # as a final status: the callee lets it ring
+_FIRST_PHONE_PORT: Final = 10_000
+_NO_FINAL_RESPONSE: Final = 0  # as a final status: the callee lets it ring
 WAIT_TIMEOUT_S: Final = 70.0  # after this, a caller cancels a call that should have been answered
 HIDE_TOPOLOGY_HEADER: Final = "X-Hide"  # asks the policy for topology hiding
 _DIALLED_NUMBER_PATTERN: Final = re.compile(r"sip:(\+\d+)@")
@@ -54,9 +54,9 @@ CALL_SCENARIOS: Final = {
     "overflow": CallScenario(2, LANDLINE_PREFIX, 200, ("south",)),  # north responds 503
     "outgoing busy": CallScenario(1, LANDLINE_PREFIX, 486, ()),
     "busy": CallScenario(1, SUBSCRIBER_PREFIX, 486, ("box",)),
-    "unanswered": CallScenario(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ("box",)),
-    "cancelled": CallScenario(2, SUBSCRIBER_PREFIX, NO_FINAL_RESPONSE, ()),
-    "outgoing cancelled": CallScenario(2, LANDLINE_PREFIX, NO_FINAL_RESPONSE, ()),
+    "unanswered": CallScenario(2, SUBSCRIBER_PREFIX, _NO_FINAL_RESPONSE, ("box",)),
+    "cancelled": CallScenario(2, SUBSCRIBER_PREFIX, _NO_FINAL_RESPONSE, ()),
+    "outgoing cancelled": CallScenario(2, LANDLINE_PREFIX, _NO_FINAL_RESPONSE, ()),
     "transferred": CallScenario(3, SUBSCRIBER_PREFIX, 200, ("phone",), is_from_carrier=True),
     # the callee loses power during the call
     "dead": CallScenario(1, SUBSCRIBER_PREFIX, 200, ("phone",)),
@@ -188,7 +188,7 @@ class Traffic:
         return agent
 
     def _add_phone(self, call: Call, user: str) -> UserAgent:
-        phone = self._add_agent("phone", user, (PHONES_IP, FIRST_PHONE_PORT + len(self.agents)))
+        phone = self._add_agent("phone", user, (PHONES_IP, _FIRST_PHONE_PORT + len(self.agents)))
         self._call_by_phone[phone] = call
         return phone
 
