@@ -11,7 +11,6 @@ from workers.convert.language.flow_state import REQUEST_ARRIVAL_STATE, FlowState
 from workers.convert.language.idioms import called_functions, first_argument, walk_statements
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
-    LOG_FUNCTIONS,
     MAIN_ROUTE,
     ROUTING_PHASE_BY_ROUTE_TYPE,
     SUBROUTE_TYPES,
@@ -20,7 +19,7 @@ from workers.convert.language.scope import (
     VariableUsage,
 )
 from workers.convert.language.translator import RouteTranslator
-from workers.convert.language.variables import resolve_name_collisions, split_format_string
+from workers.convert.language.variables import resolve_name_collisions
 from workers.convert.output.code import INT_TYPE
 from workers.convert.output.report import (
     VERDICT_CONVERTED,
@@ -29,10 +28,9 @@ from workers.convert.output.report import (
     ReportCollector,
     ReportEntry,
 )
-from workers.convert.script.grammar import RouteBlock, Variable, WhileStatement
+from workers.convert.script.grammar import RouteBlock, WhileStatement
 from workers.convert.script.index import ScriptIndex
 from workers.convert.script.reading import SourceLine
-from workers.convert.script.tokens import STRING_TOKEN, TokenizedSource
 
 MAX_PASSES: Final = 30
 PASSES_BEFORE_FORCED_CONVERGENCE: Final = (
@@ -59,7 +57,6 @@ def translate_routes(
     for _ in range(MAX_PASSES):
         now = TranslationPass(by_name, script, locations, ReportCollector(lines), last)
         if last is None:
-            now.script_text = searchable_text(lines, dict(script.defines))
             now.constants = dict(constants)
             now.python_name_by_script_name = resolve_name_collisions(
                 script, _route_function_names(now)
@@ -89,29 +86,6 @@ def _route_function_names(scope: TranslationScope) -> list[str]:
         for (kind, route), name in scope.function_name_by_route.items()
         if kind in ROUTING_PHASE_BY_ROUTE_TYPE and (kind, route) != ("route", "")
     ]
-
-
-def searchable_text(lines: list[SourceLine], defines: dict[str, str]) -> str:
-    """Return the script's code, with defined names replaced and no blank before a bracket.
-
-    Comments and the words of log messages are left out, so that a search cannot match them.
-    """
-    parts: list[str] = []
-    previous, is_in_log = None, False
-    for token in TokenizedSource(lines, defines).tokens:
-        text = defines.get(token.text, token.text).strip()
-        is_in_log = text in LOG_FUNCTIONS or (is_in_log and text != ";")
-        if previous and previous.last_line < token.first_line:
-            parts.append("\n")
-            is_in_log &= text in LOG_FUNCTIONS or previous.text != ")"  # `;` may be missing
-        elif previous and previous.end_offset < token.start_offset and text != "(":
-            parts.append(" ")
-        if is_in_log and token.kind == STRING_TOKEN:
-            variables = (part for part in split_format_string(text) if isinstance(part, Variable))
-            text = f'"{" ".join(variable.text for variable in variables)}"'
-        parts.append(text)
-        previous = token
-    return "".join(parts)
 
 
 def _routes_that_may_run_repeatedly(blocks: list[RouteBlock]) -> set[str]:

@@ -217,7 +217,6 @@ class TranslationScope:
         self.function_name_by_route: dict[tuple[str, str], str] = (
             last.function_name_by_route if last else _function_names(route_blocks)
         )
-        self.script_text: str = last.script_text if last else ""  # no comments or log messages
         self.constants: dict[str, str] = last.constants if last else {}
         self.python_name_by_script_name: dict[tuple[str, str], str] = (
             last.python_name_by_script_name if last else {}
