@@ -100,8 +100,8 @@ class Outcome(PendingResult):
         for branch in fork.branches:
             if branch.forwarding_attempt_number == fork.forwarding_attempt_number:
                 branch.final_response_deadline_ms = fork.final_response_deadline_ms
-        if fork.dialog_observer is not None:
-            fork.dialog_observer.on_branches_changed(fork)
+        if fork.dialog_observer is not None:  # the cast is needed to call a C-only method
+            cython.cast(Fork, fork).dialog_observer.on_branches_changed(fork)
         if self.stored_invite_key:
             self._store_invite_for_recovery(fork)
         return True
