@@ -247,9 +247,10 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
             argument_code += f", {translate_argument_to_str(scope, call, at + 1).text}"
     code = f"request.check_source_address({argument_code})"
     code = "await request.check_trusted()" if call.name == "allow_trusted" else code
-    if call.name in ("allow_address", "check_address") and argument_text(scope, call, 2) == "0":
-        text = "a row that has a port matches only requests from that port"
-        scope.add_report_note(text, SEVERITY_MINOR)
+    for at, wildcard, column in (2, "0", "port"), (3, "any", "transport"):
+        if "source" not in call.name and argument_text(scope, call, at).lower() == wildcard:
+            note = f"a row that has a {column} matches only requests with that {column}"
+            scope.add_report_note(note, SEVERITY_MINOR)
     if not scope.is_kamailio and text != "0":
         text = "rows of group 0 match every group, which they do not in OpenSIPS 3.6"
         scope.add_report_note(text, SEVERITY_MINOR)

@@ -62,9 +62,7 @@ class SettingsBuilder:
         is_kamailio: bool,
         addresses_by_interface: Mapping[str, list[str]],
     ) -> None:
-        self.addresses_by_interface = (
-            addresses_by_interface  # the IP addresses of this machine, by interface
-        )
+        self.addresses_by_interface = addresses_by_interface  # of this machine
         self.report = report
         self.defines = defines
         self.script_directory = script_directory
@@ -72,9 +70,7 @@ class SettingsBuilder:
         # function names, also as `name()` if called without arguments, and `myself`
         self._used_words: set[str] = set()
         self._reason_against_review = ""  # why the current setting is no line to decide
-        self.parsed_script_settings: list[
-            tuple[GlobalSetting, str, str]
-        ] = []  # each setting's line, name and value
+        self.parsed_script_settings: list[tuple[GlobalSetting, str, str]] = []  # line, name, value
         # the last value of each of the script's settings
         self.script_setting_values: dict[str, str] = {}
         self.sections: dict[str, dict[str, SettingValue]] = {}
@@ -85,9 +81,7 @@ class SettingsBuilder:
             {SCRIPT_PROPERTY_IS_KAMAILIO: ""} if is_kamailio else {}
         )
         self.current_script_setting = GlobalSetting("", [], 0, 0)
-        self.current_toml_setting_name: str = (
-            ""  # what the current setting becomes, such as "[nat] ping"
-        )
+        self.current_toml_setting_name = ""  # what it becomes, such as "[nat] ping"
         self.listeners: list[str] = []  # as the script has them
         self.referenced_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
@@ -103,9 +97,9 @@ class SettingsBuilder:
             for name, value in self._parse_script_setting_line(setting)
         ]
         self.script_setting_values = {name: value for _, name, value in self.parsed_script_settings}
-        self.listeners = self.get_all_script_setting_values(
-            "listen"
-        ) + self.get_all_script_setting_values("socket")
+        self.listeners = [
+            value for _, name, value in self.parsed_script_settings if name in ("listen", "socket")
+        ]
         self._used_words = {"myself"} if self.script.has_myself else set()
         for call in self.script.calls_matching(".*"):
             self._used_words |= {call.name, call.name + "()" * (not any(call.arguments))}
@@ -121,37 +115,30 @@ class SettingsBuilder:
             self.constants_for_route_translation[SCRIPT_PROPERTY_USES_DISPATCHER_FILE] = ""
         # Other settings depend on the listeners, and tls.cfg overrides the parameters of `tls`.
         # An unused module must not choose the database.
-        first = ("listen", "socket", "alias", "websocket.so")
+        first, last = ("listen", "socket", "alias", "websocket.so"), ("websocket.so", "tls.config")
         rows = sorted(
             self.parsed_script_settings,
-            key=lambda row: (
-                row[1] in ("websocket.so", "tls.config")
-                or bool(self._find_reason_against_review(row[1]))
-            ),
+            key=lambda row: row[1] in last or bool(self._find_reason_against_review(row[1])),
         )
         for self.current_script_setting, name, value in (row for row in rows if row[1] in first):
             self.convert_setting(name, value)
         apply_listener_defaults(self)
-        for self.current_script_setting, name, value in (
-            row for row in rows if row[1] not in first
-        ):
-            self._reason_against_review = self._find_reason_against_review(name)
-            self.convert_setting(name, value)
+        for self.current_script_setting, name, value in rows:
+            if name not in first:
+                self._reason_against_review = self._find_reason_against_review(name)
+                self.convert_setting(name, value)
 
     def _find_reason_against_review(self, name: str) -> str:
-        """Return why a module parameter needs no decision of its own; "" if it may need one."""
-        module, _, parameter = name.partition(".")
+        """Return why a module or parameter needs no decision of its own; "" if it may need one."""
+        module = name.partition(".")[0] if "." in name else ""
         functions = FUNCTIONS_BY_PASSIVE_MODULE.get(module)
         if functions and not self._uses_any(functions):
             return f"no route calls a function of {module}"
-        loading = f"{module}.so"
-        is_reported = (
-            find_setting_conversion_rule(loading, "").conversion_mode == "missing"
-            and loading in self.script_setting_values
-            and not self._unmet_precondition(loading)
-        )
-        if is_reported and parameter not in ("", "so"):
-            return f"belongs to the decision on the line that loads {module}"
+        for loading in (f"{module.partition('_')[0]}.so", f"{module}.so"):  # presence_xml too
+            is_other = loading != name and loading in self.script_setting_values
+            is_missing = find_setting_conversion_rule(loading, "").conversion_mode == "missing"
+            if is_other and is_missing and not self._unmet_precondition(loading):
+                return f"belongs to the decision on the line that loads {loading}"
         return ""
 
     def _add_default_values(self) -> None:

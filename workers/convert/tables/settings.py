@@ -375,10 +375,10 @@ exec fraud_detection geoip2 gflags group htable http_async_client http_client ip
 janssonrpcc json keepalive kemix kex lcr load_balancer mangler math mathops maxfwd mid_registrar
 mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path pdt permissions pike pipelimit
 proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss pv ratelimit regex registrar
-rest_client rr rtimer rtp_relay rtpengine rtpproxy sanity sdpops secfilter secsipid signaling sip_i
-sipmsgops siptrace siputils sl speeddial sqlops sst statistics stun tcpops textops textopsx tls
-tls_openssl tls_wolfssl tm tmx topology_hiding tracer tsilo uac uac_auth uac_redirect uac_registrant
-uri uri_db userblacklist userblocklist usrloc utils uuid xlog xml
+rest_client rr rtimer rtp_relay rtpengine rtpproxy sanity sctp sdpops secfilter secsipid signaling
+sip_i sipmsgops siptrace siputils sl speeddial sqlops sst statistics stun tcpops textops textopsx
+tls tls_openssl tls_wolfssl tm tmx topology_hiding tracer tsilo uac uac_auth uac_redirect
+uac_registrant uri uri_db userblacklist userblocklist usrloc utils uuid xlog xml
 """
 
 # What applies if a script loads a module without setting a parameter, where sipherd's default is
@@ -408,6 +408,7 @@ KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS: Final = {
 SCRIPT_FEATURES_NEEDED_BY_SETTINGS: Final = {
     "acc.cdr_start_on_confirmed acc.cdrs_table acc.cdr_*_id": "acc.cdr_enable=1",
     "acc.cdr_start_on_confirmed": "dlg_manage set_dlg_profile dialog.dlg_flag=*",
+    "acc.early_media acc.report_ack": "do_accounting acc_* acc.*_flag=* acc.cdr_enable=1",
     "b2b_*.*": "b2b_* ua_session_*",
     "domain.register_myself": "myself is_myself",
     "drouting.use_domain drouting.default_group": "do_routing()",
@@ -422,13 +423,14 @@ SCRIPT_FEATURES_NEEDED_BY_SETTINGS: Final = {
     "siptrace.duplicate_uri": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]*",
     "siptrace.*": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]* sip_trace* hlog",
     "websocket.*": "ws_handle_handshake",
+    "uac.reg_*": "uac.reg_db_url=?*",
     "uac.restore_*": "uac_replace_*",
     "uac.credential uac.auth_* uac_auth.*": "uac_auth* uac_req_send b2b_*",
 }
 
 # Modules that act only when a route calls one of these functions.
 FUNCTIONS_BY_PASSIVE_MODULE: Final = {
-    **dict.fromkeys(("auth", "auth_db"), "*auth* *_challenge is_subscriber"),
+    **dict.fromkeys(("auth", "auth_db"), "*auth* *_challenge is_subscriber db_*"),
     **dict.fromkeys(("uri", "uri_db"), "*check_to *check_from *check_uri *does_uri_exist *auth_id"),
     **dict.fromkeys(("pipelimit", "ratelimit"), "pl_* rl_*"),
     "alias_db": "alias_db_*",
