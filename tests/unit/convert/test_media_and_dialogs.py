@@ -195,3 +195,18 @@ def test_dialog_variable_that_does_not_fit_is_logged(tmp_path, size, is_logged):
     sent = kit.request("INVITE", "sip:bob@192.0.2.7", headers={"X-A": "a" * size})
     assert sent[-1].line == "INVITE sip:bob@192.0.2.7"
     assert ("dialog variable does not fit" in " ".join(kit.log)) == is_logged
+
+
+@pytest.mark.parametrize(
+    ("first", "routes", "reported"),
+    [
+        ("RTP/SAVP", "failure_route[a] { rtpengine_offer(); t_relay(); }", "a later attempt"),
+        ("", 'onreply_route { rtpengine_manage("record-call"); }', "recording must start"),
+        ("record-call", 'onreply_route { rtpengine_manage("record-call"); }', ""),
+    ],
+)
+def test_options_that_differ_from_the_first_offers_are_reported(tmp_path, first, routes, reported):
+    main = f'rtpengine_offer("{first}");' + 't_on_failure("a");' * ("failure" in routes)
+    decisions = "".join(list_decisions(convert_text(tmp_path, script(main, routes=routes))))
+    assert reported in decisions
+    assert bool(decisions) == bool(reported)

@@ -55,6 +55,7 @@ _SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG: Final = "a test of the body precedes anchor_
 _SCRIPT_ANCHORS_LATE_OFFERS_FLAG: Final = "a reply route anchors late offers"
 _REJECTS_WITHOUT_RELAY_KEY: Final = "the script rejects a call that no media relay accepts"
 _OPTIONS_BEYOND_TRANSPORT_FLAG: Final = "a receiver's transport does not imply all media options"
+_FIRST_OFFER_OPTION_FLAG_PREFIX: Final = "the initial INVITE may get the media option "
 _UNROUTED_METHOD_FLAG_PREFIX: Final = "relayed without Record-Route or Path: "
 _STATE_CONTACT_HAS_PARAMETER: Final = "the original has added the source address as a parameter"
 _DIALOG_CREATING_METHODS: Final = frozenset({"INVITE", "SUBSCRIBE"})
@@ -212,6 +213,8 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     if is_end or not is_first_offer:
         return _skip_relay_call_for_subsequent_sdp(scope, call, set().union(*choices))
     set_script_wide_flag(scope, _SCRIPT_ANCHORS_MEDIA_FLAG)
+    for name in set().union(*choices):
+        set_script_wide_flag(scope, _FIRST_OFFER_OPTION_FLAG_PREFIX + name)
     if scope.may_have_request_fact(STATE_SCRIPT_TESTED_FOR_BODY):
         set_script_wide_flag(scope, _SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG)
     _convert_relay_failure(scope, call)
@@ -220,7 +223,7 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     arguments = [f"{name}={value!r}".replace("'", '"') for name, value in choices[0].items()]
     if any(choices) and "$" in flags and not is_recording:
         arguments = [f"**rtpengine_options({translate_interpolated_string(scope, flags).text})"]
-    _report_later_attempt(scope, has_options=any(choices))
+    _report_later_attempt(scope)
     if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_have_request_fact(
         Fact.MULTIPLE_BRANCHES
     ):
@@ -246,11 +249,18 @@ def _convert_relay_failure(scope: TranslationScope, call: Call) -> None:
         scope.add_report_note("if no relay accepts the call, see [media] when_unavailable")
 
 
-def _report_later_attempt(scope: TranslationScope, has_options: bool) -> None:
+def _may_first_offer_have(scope: TranslationScope, *option_names: str) -> bool:
+    """Return True if the initial INVITE may get any of these arguments of `anchor_media()`."""
+    flags = (_FIRST_OFFER_OPTION_FLAG_PREFIX + name for name in option_names)
+    return any(map(scope.is_variable_assigned, flags))
+
+
+def _report_later_attempt(scope: TranslationScope) -> None:
     """Report that an attempt after a failover cannot change how the call's media is anchored."""
     if not scope.may_have_request_fact(Fact.REQUEST_RELAYED):
         return
     is_branch = scope.routing_phase == ROUTING_PHASE_BRANCH
+    has_options = _may_first_offer_have(scope, "callee", "networks", "codecs", "record", "unknown")
     if has_options or not (is_branch or scope.may_have_request_fact(_SCRIPT_ANCHORS_MEDIA_FLAG)):
         scope.add_report_note("a later attempt keeps the first one's media relay and its options")
     else:
@@ -277,7 +287,9 @@ def _skip_relay_call_for_subsequent_sdp(
                 set_script_wide_flag(scope, _SCRIPT_ANCHORS_LATE_OFFERS_FLAG)
     if scope.pass_number and not scope.is_variable_assigned(_SCRIPT_ANCHORS_MEDIA_FLAG):
         scope.add_report_note("call anchor_media() for the initial INVITE")
-    elif "recording" in call.name or ("record" in option_names and "answer" in call.name):
+    elif "record" in option_names and not (
+        re.search("manage|offer", call.name) and _may_first_offer_have(scope, "record")
+    ):
         text = "recording must start with the call: anchor_media(record=True)"
         scope.add_report_note(text, SEVERITY_RECORD_KEEPING)
     elif "codecs" in option_names:

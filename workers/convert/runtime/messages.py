@@ -280,7 +280,8 @@ def fix_nated_contact(message: Any, as_alias: bool = False) -> None:
             new = re.sub(r";maddr=[^;?]*", "", new)
             if as_alias:
                 protocol = ("udp", "tcp", "tls", "sctp", "ws", "wss").index(source.transport) + 1
-                new = f"{uri};alias={'~'.join(str(source).rsplit(':', 1))}~{protocol}"
+                alias = f";alias={'~'.join(str(source).rsplit(':', 1))}~{protocol}"
+                new = uri.removesuffix(alias) + alias
             value = value.replace(uri, new if "<" in value or not as_alias else f"<{new}>")
         message.headers.append("Contact", value)
 
