@@ -35,7 +35,7 @@ from workers.convert.tables.mappings import (
 # The modes of the functions that only test something, respond, or do what the core does anyway.
 _MODES_OF_CALLS_SAFE_TO_OMIT: Final = frozenset(
     split_words(
-        "done bool is_method has_totag loose_route is_direction route_type is_first_hop"
+        "done bool force_rport is_method has_totag loose_route is_direction route_type is_first_hop"
         " check_transaction is_local is_next_hop_set nat_test has_body max_forwards t_is_set"
         " arm reply reply_error challenge record_route route_parameter anchor_media"
         " accounting fix_contact find_gateway check_address registered response_test"

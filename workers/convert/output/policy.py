@@ -156,6 +156,8 @@ class PolicyBuilder:
             main.code_nodes.insert(
                 0, _build_conditional_exit("request.came_by_our_route", "request.relay()")
             )
+        if self.translator.is_modparam_enabled("force_rport"):
+            main.code_nodes.insert(0, SimpleStatementNode("request.force_rport()"))
 
     def main_body_with_nested_routes(self) -> str:
         """Return the body of the main route's function, with the routes that it calls defined

@@ -176,6 +176,7 @@ SETTING_TABLE_TEXT: Final = """
 [tables.NAME] | tables
     htable.htable
 routing.py | policy
+    force_rport
     usrloc.nat_bflag dialog.dlg_flag dialog.timeout_avp tm.fr_inv_timer_avp tm.fr_timer_avp
     dispatcher.hash_pvar dispatcher.flags dispatcher.use_default dispatcher.force_dst
     registrar.append_branches topoh.mask_callid topoh.so topos.so topology_hiding.th_callid_prefix
@@ -248,8 +249,6 @@ concerns only the old server's log; see [log] | nothing
 concerns only the old server's control interface; see sipherd ctl and [control] | nothing
     tm.pass_provisional_replies mi_*.* ctl.* jsonrpcs.* httpd.* xmlrpc.* xhttp.* cfg_rpc.*
     tm.unix_tx_timeout
-sipherd responds to the source address of a party behind NAT | nothing
-    force_rport=1
 sipherd looks up no names for its addresses, except in /etc/hosts | nothing
     auto_aliases=0
 sipherd finds a dialog by its Call-ID and tags | nothing
