@@ -244,3 +244,13 @@ def test_100_trying_of_the_script_is_sent_once(tmp_path, method):
     sent = kit.request(method, "sip:192.0.2.7") + kit.advance(0.3)
     assert [each.line for each in sent].count("100 Trying") == 1
     assert f"{method} sip:192.0.2.7" in [each.line for each in sent]
+
+
+def test_gateway_that_replaces_a_failed_contact_counts_the_call(tmp_path):
+    text = """request_route { lookup("location"); t_on_failure("F"); t_relay(); }
+        failure_route[F] { if (ds_select_domain(1, 4)) t_relay(); else t_reply(480, "Full"); }"""
+    members = {"a": {"uri": "sip:192.0.2.7", "calls": 1}}
+    kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": {"members": members}})
+    kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2")
+    sent = [kit.answer(kit.request("INVITE", "sip:bob@127.0.0.1")[-1], 486)[-1] for _ in range(2)]
+    assert [each.line for each in sent] == ["INVITE sip:bob@192.0.2.7", "480 Full"]

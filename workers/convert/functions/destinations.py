@@ -38,6 +38,7 @@ from workers.convert.output.code import (
     NONE_LITERAL,
     NONE_TYPE,
     NULLABLE_TYPES,
+    OPTIONAL_INT_TYPE,
     OPTIONAL_STR_TYPE,
     OR_PRECEDENCE,
     STR_TYPE,
@@ -358,7 +359,10 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
         return PythonExpression("destination_uri(request)", OPTIONAL_STR_TYPE)
     if variable.variable_class == "dd":
         return translate_variable(scope, "$(du{uri.host})")
-    value = "str(port_of(destination_uri(request)))"
+    port = "port_of(destination_uri(request))"
+    if variable.variable_class == "dp" and not scope.is_kamailio:
+        return PythonExpression(f"(destination_uri(request) and {port})", OPTIONAL_INT_TYPE)
+    value = f"str({port})"
     if variable.variable_class == "dP":
         transport = as_str(translate_variable(scope, "$(du{uri.transport})"))
         default = "UDP" if scope.is_kamailio else "udp"

@@ -226,9 +226,9 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
         options = options | {"timeout": options.get("response_timeout")}
     if isinstance(destination, sipherd.Target) or targets or "branches" in values:
         return request.relay(targets or take_targets(request), next_hop=next_hop, **options)
-    # Only relay_to() applies a gateway's limits and credentials, and marks it down after failures.
     if USES_RELAY_TO and not destination and "uri_gateway" in values:
         destination = gateway_in_uri(request)
+    # Only relay_to() applies a gateway's limits and credentials, and marks it down after failures.
     is_plain = USES_RELAY_TO and not (request.in_dialog or request.has_route or socket or next_hop)
     if isinstance(destination, sipherd.Gateway) and is_plain and "continue_on_6xx" not in options:
         resource = values.get("resource", "") if values.get("destination") else ""
@@ -415,6 +415,9 @@ def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
         request.uri = gateway.uri.replace(user=request.uri.user)
     else:  # the gateway's parameters come before the received ones
         change_host(request, re.sub(r"^\w+:(?:.*@)?", "", str(gateway.uri)))
+    if isinstance(request.values.get("destination"), sipherd.Target):  # from an earlier lookup()
+        target = current_target(request)
+        request.values["destination"] = target if target.aor else target.next_hop
     return True
 
 
