@@ -133,12 +133,14 @@ modparam("pike", "reqs_density_per_unit", 3)
 modparam("htable", "htable", "bans=>autoexpire=90")
 """
 BAN = "if (!pike_check_req()) { $sht(bans=>$si) = 1; exit; }"
+ENFORCED_BAN = f"if ($sht(bans=>$si) != $null) exit; {BAN}"
 
 
 def test_flood_check_that_only_bans_becomes_the_flood_guard(tmp_path):
-    flood = converted_settings(tmp_path, PIKE + ROUTE.format(BAN))["flood"]
+    flood = converted_settings(tmp_path, PIKE + ROUTE.format(ENFORCED_BAN))["flood"]
     assert (flood["reqs_density_per_unit"], flood["remove_latency"]) == (3, 90)
-    assert "flood" not in converted_settings(tmp_path, PIKE + ROUTE.format(f"if ($rU) {BAN}"))
+    for lines in BAN, f"if ($rU) {{ {ENFORCED_BAN} }}", ENFORCED_BAN.replace("exit; }", "}"):
+        assert "flood" not in converted_settings(tmp_path, PIKE + ROUTE.format(lines))
 
 
 def test_flood_check_counts_only_the_requests_that_reach_it(tmp_path, monkeypatch):

@@ -146,7 +146,11 @@ def test_setting_is_converted(tmp_path, head, setting, value):
         ('tls_certificate="a.pem"', "may require client certificates"),
         (modparam("lcr.tag_avp", "$avp(tag)") + "route[A] { $rU = $avp(TAG); }", "not connect"),
         (modparam("dispatcher.table_name", "mine"), "create a view"),
-        (modparam("uac.reg_contact_addr", "10.0.0.9:5060"), "registers 127.0.0.1:5060"),
+        (
+            modparam("uac.reg_db_url", "sqlite:///a.db")
+            + modparam("uac.reg_contact_addr", "10.0.0.9:5060"),
+            "registers 127.0.0.1:5060",
+        ),
         ('#!substdef "!HOST!$env(HOST)!g"', "-A HOST="),
         ("#!define A 1\nchildren=A\n#!redefine A 2", "also applies to the lines above"),
         ("listen=tcp:10.0.0.1:80 advertise tls:192.0.2.1:443", "another transport"),

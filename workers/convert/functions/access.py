@@ -337,12 +337,15 @@ def _flood_ban_seconds(scope: TranslationScope) -> int:
     if len(scope.script.calls("pike_check_req")) > 1 or not (
         isinstance(statement, IfStatement)
         and format_expression(statement.test) == "!pike_check_req()"
+        and any(getattr(each, "kind", "") in ("exit", "drop") for each in statement.then_body)
     ):
         return 0
     actions = "; ".join(find_unconverted_actions(statement.then_body, scope.route_blocks))
     ban = re.fullmatch(r"\$sht\((\w+)\s*=>\s*\$si\) = 1", actions)
-    pattern = rf"(?m)^\s*{ban and ban[1]}\s*=>.*autoexpire\s*=\s*(\d+)"
-    expiry = ban and re.search(pattern, scope.modparam("htable.htable"))
+    if not (ban and scope.script.uses_of(f"$sht({ban[1]}=>$si)")):  # no route enforces the ban
+        return 0
+    pattern = rf"(?m)^\s*{ban[1]}\s*=>.*autoexpire\s*=\s*(\d+)"
+    expiry = re.search(pattern, scope.modparam("htable.htable"))
     return int(expiry[1]) if expiry and int(expiry[1]) <= MAX_BAN_SECONDS else 0
 
 
