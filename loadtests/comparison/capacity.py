@@ -121,9 +121,10 @@ def start_with_full_tables(phones: int, directory: Path, cleanup: ExitStack) -> 
 
 
 def _write_full_call_history_file(path: Path, phones: int) -> None:
-    """Write a call history file that is so full that it already overwrites its oldest events.
+    """Write a call history file, filled with made-up calls between `phones` users.
 
-    Real calls would take minutes to fill it.
+    The file is so full that it already overwrites its oldest events. Real calls would take minutes
+    to fill it.
     """
     path.parent.mkdir()
     history = History.create(str(path), HISTORY_BYTES_PER_PHONE * phones)

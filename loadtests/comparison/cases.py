@@ -36,7 +36,9 @@ class BenchmarkCase:
 
     @property
     def needs_registrations(self) -> bool:
-        """True if the phones must register before the first round."""
+        """True if the phones must register before the measurement starts. They need not for
+        OPTIONS, or for unauthenticated calls to a gateway.
+        """
         return self.load_generator_mode != "options" and (
             "-n" not in self.generator_options or "-a" in self.generator_options
         )

@@ -53,8 +53,8 @@ _MINIMAL_SETTINGS: Final = {
 
 
 class BenchmarkHelperServices:
-    """The helper services that both compared servers use in a benchmark: the gateway and, where
-    needed, a media relay, database or web service.
+    """The services that both compared servers need in a benchmark. There is always a simulated SIP
+    gateway, and some cases add a media relay, a database or a web service.
     """
 
     def __init__(self, case: BenchmarkCase, directory: Path, cleanup: ExitStack) -> None:

@@ -2,8 +2,8 @@
 
 A server does part of its work after the round that caused it, for example when it writes CDRs or
 frees transactions. The CPU time that it uses outside its own rounds, until that work is done, is
-therefore added to all its rounds in equal parts per operation. Only what the idle server would have
-used in that time is left out.
+therefore divided evenly among all its operations. Only what the idle server would have used in that
+time is left out.
 """
 
 from __future__ import annotations
@@ -175,7 +175,10 @@ def run_alternating_rounds(
 def compare_cpu_costs(
     sipherd_meter: CpuCostMeter, other_meter: CpuCostMeter, title: str, max_ratio: float
 ) -> dict[str, Any]:
-    """Return one row of the result table: both servers' CPU times, and their ratio."""
+    """Return one row of the result table: both servers' CPU times, and their ratio.
+
+    The row's goal is met if sipherd needs at most `max_ratio` times the other server's CPU time.
+    """
     ratios = [
         a / b
         for a, b in zip(

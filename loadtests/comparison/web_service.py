@@ -10,7 +10,9 @@ END_OF_HEADERS = b"\r\n\r\n"
 
 
 def serve(port: int, text: str) -> None:
-    """Serve persistent connections on 127.0.0.1 until killed."""
+    """Respond to every HTTP request on 127.0.0.1:`port` with the body `text`, until killed.
+    Connections are kept alive.
+    """
     response = (
         f"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {len(text)}\r\n\r\n{text}"
     ).encode()

@@ -108,7 +108,9 @@ class DatabaseProxy:
         client_writer: asyncio.StreamWriter,
         last_used_at: list[float],
     ) -> None:
-        """Forward client packets to the server, except statements that get an injected error."""
+        """Forward client packets to the server, except statements that get an injected error. The
+        time of the latest packet is stored in `last_used_at[0]`, for the idle timeout.
+        """
         while True:
             sequence, payload = await _read_mysql_packet(client)
             await self._wait_while_link_down()
@@ -131,7 +133,11 @@ class DatabaseProxy:
         client_writer: asyncio.StreamWriter,
         last_used_at: list[float],
     ) -> None:
-        """Forward server data to the client, replacing the version in the greeting if set."""
+        """Forward the database server's data to the client.
+
+        If `reported_server_version` is set, it replaces the version in the MySQL greeting. The time
+        of the latest data is stored in `last_used_at[0]`, for the idle timeout.
+        """
         sequence, greeting = await _read_mysql_packet(server)
         if self.reported_server_version:
             _, _, rest = greeting[1:].partition(b"\0")
@@ -204,7 +210,9 @@ class RawTcpProxy(DatabaseProxy):
     async def copy_until_eof(
         self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, last_used_at: list[float]
     ) -> None:
-        """Copy one direction of a connection until EOF."""
+        """Copy data from `source` to `sink` until EOF. The time of the latest data is stored in
+        `last_used_at[0]`, for the idle timeout.
+        """
         while data := await source.read(1 << 16):
             await self._wait_while_link_down()
             last_used_at[0] = asyncio.get_running_loop().time()

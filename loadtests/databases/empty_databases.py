@@ -17,7 +17,9 @@ _SERVER_CLASS_BY_KIND: Final = {"mariadb": MariaDb, "postgresql": PostgreSql}
 
 @contextmanager
 def empty_database_factory(kind: str, directory: Path) -> Iterator[Callable[[str], str]]:
-    """Yield a function that creates a database with empty tables and returns its URL."""
+    """Yield a function that takes a name, creates that database with empty tables, and returns its
+    URL. `kind` is "sqlite", "mariadb" or "postgresql".
+    """
 
     def create_file(name: str) -> str:
         create_tables(url := f"sqlite:///{directory}/{name}.db")

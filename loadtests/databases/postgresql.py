@@ -168,5 +168,7 @@ class PostgreSql(SqlServer):
         self.start()
 
     def make_tcp_proxy(self) -> RawTcpProxy:
-        """Return a proxy to the server that can simulate a network cut."""
+        """Return a TCP proxy for the database server, with which a test can simulate a network
+        outage.
+        """
         return RawTcpProxy(self.port)

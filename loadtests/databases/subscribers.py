@@ -70,7 +70,9 @@ def insert_users(database: MariaDb, count: int, database_name: str = "sipherd") 
 
 
 def _iter_users_with_ha1(count: int, prefixes: str = "ub") -> Iterator[tuple[str, str]]:
-    """Yield each username with its SHA-256 HA1."""
+    """Yield each test username with its SHA-256 HA1. Each letter in `prefixes` gives `count` users,
+    such as u0, u1, …
+    """
     for prefix in prefixes:
         for number in range(count):
             user = f"{prefix}{number}"

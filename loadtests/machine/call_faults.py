@@ -1,8 +1,8 @@
 """System call fault injection: makes the nth invocation of a chosen system call fail in selected
 processes.
 
-`failing_calls.c` is preloaded into a process tree and wraps the C library. Its instructions are in
-a file that all the processes map, so a change takes effect everywhere at once.
+`failing_calls.c` is preloaded into a process tree and wraps the C library. It reads which call is
+to fail from a control file that all the processes map, so a change takes effect everywhere at once.
 """
 
 from __future__ import annotations

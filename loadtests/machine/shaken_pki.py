@@ -44,8 +44,10 @@ class CertificateWithKey:
     def sign_identity_header(
         self, url: str, claims: dict[str, Any], ppt: str = "shaken", **header: Any
     ) -> str:
-        """Sign `claims` as a PASSporT and return the SIP Identity header value. Further keyword
-        arguments override fields of the JOSE header.
+        """Sign `claims` as a PASSporT and return the SIP Identity header value.
+
+        `url` is where verifiers download this certificate, and `ppt` is the PASSporT type. Further
+        keyword arguments override fields of the JOSE header.
         """
         header = {"ppt": ppt, "typ": "passport", "x5u": url} | header
         token = jwt.encode(dict(sorted(claims.items())), self.key, "ES256", header)
@@ -53,13 +55,15 @@ class CertificateWithKey:
 
 
 def shaken_claims(orig: str, dest: str, iat: float, attest: str = "A") -> dict[str, Any]:
-    """Return the claims of a `shaken` PASSporT."""
+    """Return the claims of a SHAKEN PASSporT (RFC 8588). `orig` and `dest` are the calling and
+    called numbers, `iat` is the Unix time of signing, and `attest` is the attestation level.
+    """
     numbers = {"orig": {"tn": orig}, "dest": {"tn": [dest]}}
     return {"attest": attest, "iat": int(iat), "origid": ORIGID, **numbers}
 
 
 def encode_tn_auth_list(code: str) -> x509.UnrecognizedExtension:
-    """Return a TNAuthList with one service provider code."""
+    """Return the X.509 extension TNAuthList (RFC 8226) with the service provider code `code`."""
     size = len(code)
     der = bytes([0x30, size + 4, 0xA0, size + 2, 0x16, size]) + code.encode()
     return x509.UnrecognizedExtension(TN_AUTH_LIST, der)
@@ -78,8 +82,10 @@ def issue_certificate(
     days: tuple[float, float] = (-1, 30),
     curve: ec.EllipticCurve | None = None,
 ) -> CertificateWithKey:
-    """Issue a certificate, self-signed if `issuer` is None. `days` gives the start and end of its
-    validity, in days from now.
+    """Issue a certificate with a new key, self-signed if `issuer` is None.
+
+    `days` is the (start, end) of its validity, in days from now. `curve` is the key's elliptic
+    curve, P-256 by default.
     """
     key = ec.generate_private_key(curve or ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name},O=Example,C=US")
@@ -108,7 +114,9 @@ def issue_ca_certificate(
 def issue_signer_certificate(
     code: str, issuer: CertificateWithKey, **options: Any
 ) -> CertificateWithKey:
-    """Issue a service provider's certificate."""
+    """Issue a certificate for signing SHAKEN PASSporTs, with the service provider code `code`.
+    `options` are passed to `issue_certificate`.
+    """
     policies = x509.CertificatePolicies([x509.PolicyInformation(_SHAKEN_POLICY_OID, None)])
     extensions = (x509.BasicConstraints(False, None), build_key_usage(False), policies)
     return issue_certificate(
@@ -122,9 +130,11 @@ def build_revocation_list(
     days: float = 1,
     encoding: Encoding = Encoding.PEM,
 ) -> bytes:
-    """Return a certificate revocation list (CRL), signed by `issuer` and valid for `days` days,
-    that lists the `revoked` certificates. An entry names its certificate's issuer only if that
-    differs from the previous entry's (RFC 5280).
+    """Return a certificate revocation list (CRL) of the `revoked` certificates, signed by `issuer`
+    and valid for `days` days.
+
+    The certificates may come from other issuers. An entry has the Certificate Issuer extension only
+    where the issuer changes (RFC 5280 §5.3.3).
     """
     now, current_issuer = datetime.now(UTC), issuer.certificate.subject
     builder = x509.CertificateRevocationListBuilder(
@@ -180,7 +190,9 @@ class CertificateRepository(ThreadingHTTPServer):
         return f"http://127.0.0.1:{self.server_port}{path}"
 
     def handle_error(self, *_: object) -> None:
-        """Ignore clients that close the connection early."""
+        """Suppress the traceback for a failed request, because clients may close the connection
+        early.
+        """
 
     def __enter__(self) -> Self:
         self._thread.start()

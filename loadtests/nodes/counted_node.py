@@ -1,8 +1,8 @@
 """A benchmark that counts the CPU instructions of whole calls; instructions.py runs it. It sets up
 a SIP worker and the timekeeper, the process that writes CDRs and call history.
 
-A call is counted from its first INVITE until its CDR and history entry are written. The test
-itself takes the place of the storage and lookups processes, and of rtpengine.
+A call is counted from its first INVITE until its CDR and history entry are written. The test itself
+responds to the worker's database queries, HTTP lookups and rtpengine commands.
 """
 
 from __future__ import annotations
@@ -86,7 +86,9 @@ class NodeBenchmark(WorkerBenchmark):
     def create_worker_event_loop(
         self, directory: Path, operation: str
     ) -> event_loop.WorkerEventLoop:
-        """Create the worker and the timekeeper from a configuration file."""
+        """Create a fully configured worker and return its event loop. Also create the timekeeper
+        components that write CDRs and call history. `operation` names the benchmarked type of call.
+        """
         self.kind, self.relay = (
             CALL_SCENARIOS_BY_BENCHMARK_NAME[operation],
             counted_worker.open_socket("127.0.0.1"),
@@ -349,7 +351,9 @@ class NodeBenchmark(WorkerBenchmark):
 
 
 def _result_rows_for_query(query: queries.StorageQuery, gateway: str) -> list[queries.FieldValues]:
-    """Return the rows with which the storage process would answer a query."""
+    """Return made-up result rows for a worker's database query, in place of a real database. A
+    routing query from the policy gets the address `gateway`.
+    """
     if query.kind == queries.QueryKind.SUBSCRIBER:
         user = query.fields[0] or b""
         ha1 = md5(b"%b:example.com:%b" % (user, PASSWORD.encode())).hexdigest().encode()

@@ -195,7 +195,9 @@ class TcpTlsBenchmark(WorkerBenchmark):
 
 
 def run_batches(benchmark: TcpTlsBenchmark, mode: str, batch_count: int) -> None:
-    """Send the warm-up batches of operations, then the batches whose instructions are counted."""
+    """Run a few warm-up batches of an operation, and then `batch_count` batches whose instructions
+    Valgrind counts. `mode` names the operation, such as "refresh" or "call".
+    """
     phones = [
         benchmark.connect_new_phone()
         for _ in range(benchmark.batch_size * (2 if mode == "call" else 1))

@@ -100,7 +100,9 @@ class ValgrindInstructionCounter:
         return (ctypes.c_long * 6)(0x43540000 + request, ctypes.addressof(self._profile_dump_name))
 
     def send_request_to_valgrind(self, request: int) -> None:
-        """Send a client request to Valgrind: toggle, dump, start or stop counting."""
+        """Tell Valgrind to start, stop or toggle counting, or to dump its counts. `request` is one
+        of this class's client request codes.
+        """
         self._client_request_function(self._argument_pointer_by_request[request])
 
 
@@ -241,7 +243,9 @@ class WorkerBenchmark:
         headers: str = "",
         body: str = "",
     ) -> str:
-        """Build a request formatted as most phones do."""
+        """Build a request with the headers that a typical phone sends. `call` is a name from which
+        the Call-ID, From tag and branch are derived, and `user` is the From user.
+        """
         return (
             f"{method} {uri} SIP/2.0\r\n"
             "Via: SIP/2.0/UDP "
@@ -270,7 +274,13 @@ class WorkerBenchmark:
         authorization: Callable[[int], str] = lambda i: "",
         call_id_prefix: str = "r",
     ) -> list[str]:
-        """Send a batch of REGISTERs that refresh the previous batch; return the responses."""
+        """Send one REGISTER for each phone of the batch, and return the responses.
+
+        Args:
+            contact_hostport: The address in Contact; by default that of the sending socket.
+            authorization: Returns the Authorization header line for a phone's index, or "".
+            call_id_prefix: The start of the Call-IDs. Reusing it makes the REGISTERs refreshes.
+        """
         requests = [
             self.build_request(
                 *(
@@ -423,7 +433,9 @@ def _build_response(request: str, status: str, to_tag_param: str = "", body: str
 def run_batches(
     benchmark: WorkerBenchmark, operation: str, batch_count: int, warmup_batch_count: int = 2
 ) -> None:
-    """Send the warm-up batches of operations, then the batches whose instructions are counted."""
+    """Run `warmup_batch_count` batches of `operation`, and then `batch_count` batches whose
+    instructions Valgrind counts.
+    """
     calls = operation not in _NON_CALL_OPERATIONS
     uri, register = "sip:example.com", benchmark.send_register_batch
     if operation in REGISTER_TEMPLATE_BY_VENDOR:

@@ -169,7 +169,10 @@ class FaultInjectionNode(Sipherd):
 def make_nodes(
     links: LossyNodeLinks, directory: Path, capacity: int = 10_000, extra_settings: str = ""
 ) -> list[FaultInjectionNode]:
-    """Create and configure all nodes without starting them."""
+    """Create and configure all cluster nodes without starting them.
+
+    `capacity` is the size of each node's location table, and `extra_settings` is additional TOML.
+    """
     clock_shift_library = _build_clock_shift_library(directory)
     keys = {}
     for number in links.nodes:

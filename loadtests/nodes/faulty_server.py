@@ -271,7 +271,9 @@ class SyscallFaultTestBench:
         return self.server
 
     def mark_scenario_start_in_log(self) -> None:
-        """Remember the current end of the log as the start of the next scenario."""
+        """Remember the current length of the server's log, so that `log_since_scenario_start`
+        returns only what is written from now on.
+        """
         self._log_offset_at_scenario_start = len(self.current_server.log)
 
     def log_since_scenario_start(self) -> str:

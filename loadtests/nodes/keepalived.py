@@ -31,7 +31,9 @@ def build_boot_script(binary: Path) -> str:
 
 
 def build_keepalived_config(virtual_ip: str = VIRTUAL_IP, router: int = 77) -> str:
-    """Return the shipped keepalived configuration with the test's virtual IP and router ID."""
+    """Return the keepalived configuration that ships with sipherd, changed to use `virtual_ip` and
+    the VRRP router ID `router`.
+    """
     text = SHIPPED_CONFIG_PATH.read_text()
     for shipped, replacement in (
         ("10.0.0.10", virtual_ip),

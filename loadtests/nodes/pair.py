@@ -35,7 +35,15 @@ class ClusterNode(Sipherd):
         settings: str = "",
         contents: Sequence[str] = ("location",),
     ) -> None:
-        """Write the cluster configuration: all nodes use `port` and know each other's keys."""
+        """Write this node's configuration file, including the `[cluster]` section.
+
+        Args:
+            capacity: The size of the location table.
+            port: The port of the cluster link, which is the same on all nodes.
+            keys: The public and the secret key of each node, by node number.
+            settings: TOML to append after the cluster settings.
+            contents: The kinds of data to replicate.
+        """
         key_file = self.directory / "cluster.key"
         key_file.write_text(keys[self.node_number][1])
         key_file.chmod(0o600)
@@ -72,8 +80,12 @@ def make_cluster_pair(
     settings: Sequence[str] = ("", ""),
     contents: Sequence[str] = ("location",),
 ) -> tuple[ClusterNode, ClusterNode]:
-    """Create two configured nodes without starting them. `settings` holds two strings of extra
-    TOML: one for node 1 and one for node 2.
+    """Create two configured cluster nodes without starting them.
+
+    Args:
+        capacity: The size of each node's location table.
+        settings: Additional TOML for node 1 and for node 2.
+        contents: The kinds of data to replicate.
     """
     keys = {}
     for number in (1, 2):

@@ -47,7 +47,9 @@ class InstalledVersions:
         return root
 
     def install_from(self, version: str, directory: Path) -> None:
-        """Install and select a version that is already compiled in `directory`."""
+        """Add the compiled sipherd tree in `directory` as `version`, and make it the current
+        version.
+        """
         (self.directory / version).symlink_to(directory.resolve())
         self._select_version(version)
 

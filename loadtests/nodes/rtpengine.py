@@ -72,7 +72,9 @@ class Rtpengine:
     def ng_command(
         self, command: str, timeout: float = 5.0, **options: Any
     ) -> dict[bytes, Any] | None:
-        """Send an ng command and return the response, or None if there is none."""
+        """Send a command in rtpengine's ng control protocol. Return the response, or None if none
+        arrives.
+        """
         cookie = f"test{os.getpid()}-{next(_ng_cookie_counter)}".encode()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             sock.settimeout(timeout)

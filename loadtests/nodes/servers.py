@@ -241,7 +241,9 @@ class Sipherd(Server):
     def run_command(
         self, *arguments: str, timeout: float = 120, text: str = ""
     ) -> subprocess.CompletedProcess[str]:
-        """Run a `sipherd` command with `text` as its standard input."""
+        """Run the `sipherd` command with `arguments`, and return its exit status and output. `text`
+        is its standard input.
+        """
         environment = dict(os.environ, PYTHONPATH=str(PROJECT_ROOT))
         return subprocess.run(
             [sys.executable, "-m", "workers", *arguments],

@@ -3,8 +3,8 @@
 `python -m loadtests.nodes.warm_start` reads JSON lines that tell it to load a module, start a
 program or wait for one.
 
-Each program is a fork that runs like `python ARGS…`. Injected system call failures apply only from
-that point, so the interpreter's own module loading is not tested.
+Each program is a fork that runs like `python ARGS…`. Injected system call failures apply only after
+the fork, so the interpreter's own module loading is not tested.
 """
 
 from __future__ import annotations
@@ -41,7 +41,12 @@ START_TIMEOUT_S = 90.0  # a program may have to be compiled first
 
 
 def main() -> None:
-    """Serve requests on stdin: start a program and print its PID, or print an exit status."""
+    """Run the fork server: preload sipherd's modules, then serve one JSON request per line of
+    stdin.
+
+    Each response is one number: the PID of a program that was started, the exit status of one that
+    was waited for, or 0 after loading a module.
+    """
     select_compiled_or_source()
     from workers.cli import command_line, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
@@ -95,7 +100,9 @@ def _run_in_child(request: dict[str, Any]) -> None:
 
 
 def _run_python_command(argv: list[str]) -> int:
-    """Run a Python command line in this process; `-m workers` uses the preloaded modules."""
+    """Run `python <argv>` inside this process. `-m workers`, the sipherd command, uses the modules
+    that are already loaded; anything else is run as a script.
+    """
     sys.orig_argv = [sys.executable, *argv]
     if argv[:2] == ["-m", "workers"]:
         from workers import cli
@@ -183,8 +190,11 @@ class ForkServerClient:
         environment: Mapping[str, str] | None = None,
         fault_target: str = "",
     ) -> ForkServerProcess:
-        """Start Python with the arguments `argv` and its output going to `log`. By default the
-        program inherits the environment.
+        """Start Python with the arguments `argv` and its output going to `log`.
+
+        By default the program inherits the environment. `fault_target` selects where injected
+        system call faults apply: "itself" for the program, or "children" for the processes that it
+        starts.
         """
         request = {
             "words": [*argv],
@@ -324,7 +334,11 @@ class PreloadedSipherd(Sipherd):
         return self.forked_process.returncode if self.forked_process else None
 
     def start_without_waiting(self, fault_target: str = "") -> None:
-        """Start the server without waiting for it."""
+        """Start the server without waiting for it.
+
+        `fault_target` selects where injected system call faults apply: "itself" for the supervisor,
+        or "children" for the processes that it starts.
+        """
         self.forked_process = self._fork_server.start(
             self.server_command_line()[1:], self.log_path, fault_target=fault_target
         )

@@ -106,7 +106,8 @@ class Registrant:
     async def register(self, expires: int) -> None:
         """Register, retrying as needed, and record in `has_binding` whether a binding now exists.
 
-        A server that cannot store the binding at the moment sends 503 with Retry-After (§20.33).
+        A server that cannot store the binding at the moment sends 503 with Retry-After (RFC 3261
+        §20.33).
         """
         response = await self.send_register(expires)
         for _ in range(MAX_REGISTER_RETRIES):
@@ -186,7 +187,9 @@ class Callee:
         phone_socket.default_handler = self.handle
 
     def handle(self, packet: Packet) -> None:
-        """Handle an incoming request or a retransmitted response."""
+        """Handle a message that belongs to none of this phone's client transactions: a request, or
+        a retransmitted response.
+        """
         call = self.calls.get(packet.get("call-id"))
         if packet.method == "INVITE" and not (packet.status or packet.tag("to")):
             self.on_invite(packet, call)
@@ -377,7 +380,11 @@ class OutgoingCall:
         return response
 
     async def connect(self, on_ringing: Callable[[], None] = lambda: None) -> int:
-        """Send the INVITE, ACK the final response and return its status, or 0 on timeout."""
+        """Send the INVITE, ACK the final response and return its status, or 0 on timeout.
+
+        `on_ringing` is called when the first response of 180 or higher arrives, or that wait times
+        out.
+        """
         self.transaction.send()
         response = await self.next_response(180)
         on_ringing()

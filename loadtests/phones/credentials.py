@@ -21,7 +21,9 @@ class Credentials:
         self.header_name = "Authorization"
 
     def store_challenge(self, response: Packet, challenge_index: int = 0) -> bool:
-        """Store a supported challenge from a 401 or 407; return False if there is none."""
+        """Store the digest challenge of a 401 or 407; return False if it has no supported one. If
+        it has several, `challenge_index` selects which.
+        """
         if response.status not in (401, 407):
             return False
         is_proxy = response.status == 407

@@ -20,7 +20,9 @@ _C_HEADER_FILES = (
 
 
 def compile_load_generator(name: str = "generator") -> Path:
-    """Compile `name`.c, once per version of its source, and return the binary's path."""
+    """Compile the load generator `<name>.c` and return the binary's path. The binary is cached
+    until the source changes.
+    """
     source = _PHONES_DIR / f"{name}.c"
     sources = b"".join(path.read_bytes() for path in (source, *_C_HEADER_FILES))
     source_hash = hashlib.sha256(sources).hexdigest()[:16]
@@ -51,7 +53,11 @@ def first_source_port_for_server(server: Server) -> int:
 def run_load_generator(
     server: Server, mode: str, *options: object, timeout: float = 180, strict: bool = True
 ) -> dict[str, Any]:
-    """Run the generator and return its JSON result. With `strict`, raise on any failure."""
+    """Run the C load generator against a server and return its JSON result.
+
+    `mode` is the kind of load, such as "refresh" or "call", and `options` are further command-line
+    arguments (see generator.c). With `strict`, raise RuntimeError if an operation failed.
+    """
     process = subprocess.run(
         [
             str(compile_load_generator()),

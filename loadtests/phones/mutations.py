@@ -100,8 +100,11 @@ _COMPACT_HEADER_NAMES = {
 def build_request_template(
     method: str, user: str, local: str, extra: str = "", body: bytes = b"", uri: str = ""
 ) -> bytes:
-    """Build a valid request template with `_MESSAGE_NUMBER_PLACEHOLDER` in its Call-ID, branch, tag
-    and CSeq.
+    """Build a valid SIP request for the fuzzer to mutate.
+
+    Its Call-ID, branch, tag and CSeq contain `%NUMBER%`, which `instantiate_template` fills in.
+    `user` is the To user, `local` is the sender's `host:port`, and `extra` holds additional header
+    lines ending in CRLF.
     """
     aor, mark = f"sip:{user}@{DOMAIN}", _MESSAGE_NUMBER_PLACEHOLDER.decode()
     kind = "Content-Type: application/sdp\r\n" if body else ""
@@ -115,8 +118,8 @@ def build_request_template(
 
 
 def instantiate_template(template: bytes, number: int) -> bytes:
-    """Make a unique message from a template by replacing `_MESSAGE_NUMBER_PLACEHOLDER` with a
-    number.
+    """Make a unique message from a template by replacing each `%NUMBER%` with eight digits derived
+    from `number`.
     """
     return template.replace(_MESSAGE_NUMBER_PLACEHOLDER, b"%08d" % (10_000_000 + number))
 

@@ -302,7 +302,11 @@ class Party:
     def send_request(
         self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = ""
     ) -> str:
-        """Send a request with retransmissions and return its text, to pass to `await_response`."""
+        """Send a request with retransmissions and return its text, to pass to `await_response`.
+
+        The request is sent within `dialog` if that is given, and otherwise to `uri`. `extra` holds
+        additional header lines, each ending in CRLF.
+        """
         self.cseq_number += method != "ACK"  # an ACK has the CSeq of its INVITE
         branch = f"z9hG4bK-{self.cseq_number}{method}~{self.user}"
         via = f"SIP/2.0/{self.shared_transport.transport} {self.address};branch={branch};rport"
@@ -325,7 +329,9 @@ class Party:
         return text
 
     def await_response(self, text: str) -> Packet:
-        """Wait for the final response to a request and return it."""
+        """Wait for the final response to a request and return it. `text` is the request, as
+        returned by `send_request`.
+        """
         cseq = Packet(text.encode()).get("CSeq")
         return self._wait_for_messages(
             lambda: [
@@ -390,7 +396,11 @@ class Party:
         extra: str = "",
         replaced_dialog: Dialog | None = None,
     ) -> None:
-        """Transfer the remote party with REFER; `replaced_dialog` makes it an attended transfer."""
+        """Send a REFER that transfers the remote party of `call`, and expect 202.
+
+        `transfer_target` is `user@domain`, and `extra` holds additional header lines. For an
+        attended transfer, `replaced_dialog` is the consultation call, which goes into Replaces.
+        """
         if replaced_dialog is not None:
             tags = (
                 item.partition("tag=")[2]

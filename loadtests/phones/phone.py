@@ -104,7 +104,9 @@ class Phone:
         return packet
 
     def send_authenticated(self, method: str, user: str, credentials: Credentials) -> Packet:
-        """Send a request, authenticate if challenged, and return the final response."""
+        """Send a request, authenticate if challenged, and return the final response. The request is
+        addressed to `user`, or to the domain if `user` is "".
+        """
         uri = f"sip:{user}@{DOMAIN}" if user else f"sip:{DOMAIN}"
         to, call_id = f"<{uri}>" if user else "", f"ask-{next(_unique_id_counter)}@{self.address}"
         contact = f"Contact: {self.contact}\r\n"
@@ -124,7 +126,9 @@ class Phone:
             pass
 
     def expect_nothing(self, seconds: float = 0.3, skip: tuple[int, ...] = ()) -> None:
-        """Assert that nothing arrives for `seconds`, except responses listed in `skip`."""
+        """Assert that nothing arrives for `seconds`, except responses whose status code is in
+        `skip`.
+        """
         deadline = time.monotonic() + seconds
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
             assert Packet(data).status in skip, f"{self.user} expected nothing, got:\n{data!r}"
@@ -236,7 +240,10 @@ def make_two_calls(caller: Phone, callee: Phone) -> None:
 
 
 def establish_call(caller: Phone, callee: Phone, invite: str = "") -> EstablishedCallMessages:
-    """Set up a call, up to and including the ACK."""
+    """Set up a call, up to and including the ACK. `invite` replaces the default INVITE.
+
+    Return the INVITE as sent, the INVITE as the callee received it, and the 200.
+    """
     invite = invite or caller.build_invite(callee.user)
     caller.send(invite)
     packet = callee.expect(method="INVITE")

@@ -149,7 +149,11 @@ class SipUser(User):
     def time_and_report_to_locust(
         self, method: str, name: str, counters: TrafficCounters
     ) -> Iterator[Stopwatch]:
-        """Time the enclosed operation and report it to Locust, with any failure in `counters`."""
+        """Time the enclosed SIP operation and report it to Locust under `method` and `name`.
+
+        It is reported as failed if `counters` holds a failure afterwards. Those failures are then
+        cleared.
+        """
         stopwatch = Stopwatch()
         yield stopwatch
         stopwatch.stop()
@@ -188,14 +192,18 @@ class SipUser(User):
         self.phone_socket = self.phone.phone_socket = await self.open_socket()
 
     async def register(self, name: str, expires: int = REGISTER_EXPIRES_S) -> None:
-        """Register, authenticating if challenged, and check the contacts in the 200."""
+        """Register, authenticating if challenged, and check the contacts in the 200. `name` labels
+        the operation in Locust's statistics.
+        """
         with self.time_and_report_to_locust("REGISTER", name, self.phone.counters):
             await self.phone.register(expires)
 
     # -- calling -----------------------------------------------------------------------------------
 
     async def call(self, user: str, talk_s: float, with_reinvite: bool = False) -> None:
-        """Make a complete call that is answered or busy; `with_reinvite` adds a re-INVITE."""
+        """Call `user` and hang up `talk_s` seconds after the answer, unless the callee hangs up
+        first. A busy response is not a failure. `with_reinvite` adds a re-INVITE halfway through.
+        """
         call = self.create_call(user)
         if await self.connect(call, 486) != 200:
             return

@@ -142,7 +142,9 @@ def _reconnect_all_phones(phones: list[StreamPhone]) -> int:
 
 
 def resume_tls_sessions(phones: list[StreamPhone]) -> int:
-    """Reconnect every phone as desk phones do: TLS 1.2 with a session ticket."""
+    """Reconnect every phone with TLS session resumption, and return the number of phones. They use
+    TLS 1.2 with a session ticket, as desk phones do.
+    """
     for phone in phones:
         if phone.tls_session is None:
             assert phone.tls_context is not None

@@ -194,7 +194,7 @@ class BackgroundTraffic:
                 self.counters.failures.append(f"background run {number}: {result}")
 
     def sum_generator_counter(self, counter_name: str) -> int:
-        """Return the sum of one generator.c counter over all its runs."""
+        """Return the sum of one counter over all runs of the C load generator."""
         return sum(run[counter_name] for run in self.generator_results)
 
 

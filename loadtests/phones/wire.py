@@ -174,7 +174,9 @@ class RetransmissionTimers:
         )
 
     def on_provisional_response(self, now: float) -> None:
-        """Handle a provisional response: stop retransmitting an INVITE, else slow down to T2."""
+        """Adjust the timers after a provisional response. An INVITE is no longer retransmitted, and
+        other requests are retransmitted at intervals of T2.
+        """
         if self.is_invite:
             self.next_retransmit_at, self.deadline = None, now + RINGING_TIMEOUT_S
         else:
@@ -273,7 +275,9 @@ def build_request(
     body: str = "",
     via: str = "",
 ) -> str:
-    """Build a request as text; `extra` holds complete header lines ending in CRLF."""
+    """Build a request as text. `from_`, `to` and `via` are header values; by default the Via has a
+    new branch. `extra` holds additional header lines ending in CRLF.
+    """
     via = (
         via or f"SIP/2.0/UDP {phone_socket.address};branch=z9hG4bKs{next(_unique_id_counter)};rport"
     )
@@ -293,7 +297,9 @@ def build_register(
     agent: str = "x",
     domain: str = DOMAIN,
 ) -> bytes:
-    """Build a REGISTER for a user at a local port, with a Call-ID derived from the user."""
+    """Build a REGISTER that binds `user` to 127.0.0.1:`port`. The Call-ID is derived from `user`,
+    and `agent` is the User-Agent value.
+    """
     address = f"127.0.0.1:{port}"
     return (
         f"REGISTER sip:{domain} SIP/2.0\r\n"
@@ -331,7 +337,9 @@ def build_register_for_transport(
 def build_cancel_or_failure_ack(
     phone_socket: HasLocalAddress, method: str, invite: str, to: str = ""
 ) -> str:
-    """Build a CANCEL or non-2xx ACK with the INVITE's branch and URI (§9.1, §17.1.1.3)."""
+    """Build the CANCEL for an INVITE, or the ACK for its failure response (RFC 3261 §9.1,
+    §17.1.1.3). For an ACK, `to` is the response's To header, with its tag.
+    """
     request = Packet(invite.encode())
     names = (request.get("from"), to or request.get("to"))
     route = "".join(f"Route: {value}\r\n" for value in request.header_values("route"))
@@ -351,7 +359,11 @@ def build_response(
     contact: str = "",
     extra: str = "",
 ) -> str:
-    """Build a response as text, copying Via, Record-Route and dialog headers (§8.2.6)."""
+    """Build a response as text, copying Via, Record-Route and dialog headers (RFC 3261 §8.2.6).
+
+    `status` includes the reason phrase, as in "200 OK". `tag` is added to a To header that has
+    none. `extra` holds additional header lines ending in CRLF.
+    """
     rows = [f"SIP/2.0 {status}", *(f"Via: {v}" for v in request.header_values("via"))]
     rows += [f"Record-Route: {v}" for v in request.header_values("record-route")]
     target = request.get("to")
@@ -391,14 +403,18 @@ class Dialog:
 
     @classmethod
     def for_callee(cls, invite: Packet, tag: str) -> Dialog:
-        """Create the callee's dialog from the received INVITE (§12.1.1)."""
+        """Create the callee's dialog from the received INVITE and the callee's To tag (RFC 3261
+        §12.1.1).
+        """
         local_header, routes = f"{invite.get('to')};tag={tag}", _format_route_headers(invite.route)
         return cls(
             invite.get("call-id"), local_header, invite.get("from"), invite.contact_uri, routes
         )
 
     def confirm(self, answer: Packet) -> None:
-        """Set up the dialog from a 2xx (§12.1.2); a later 2xx updates the target (§12.2.1.2)."""
+        """Complete the dialog from the 2xx `answer` (RFC 3261 §12.1.2). A later 2xx only updates
+        the remote target (§12.2.1.2).
+        """
         self.target = answer.contact_uri or self.target
         if "tag=" not in self.to_header:
             self.to_header = answer.get("to")
@@ -413,7 +429,9 @@ class Dialog:
         body: str = "",
         via: str = "",
     ) -> str:
-        """Build an in-dialog request along the route set; `cseq` 0 reuses the current CSeq."""
+        """Build an in-dialog request along the route set. If `cseq` is 0, the dialog's current CSeq
+        is used. `extra` holds additional header lines ending in CRLF.
+        """
         rows = (self.route_headers + extra, body, via)
         names = (self.from_header, self.to_header)
         return build_request(

@@ -204,7 +204,9 @@ class _AnycastRun:
         self.calls: list[FailoverCall] = []
 
     async def run_calls_with_slow_node(self) -> None:
-        """Make the test calls while the last node is kept frozen most of the time."""
+        """Make the test calls while the last node is slowed down by repeatedly suspending its
+        processes.
+        """
         async with keep_node_slow(self.nodes[-1]):
             await self.run_calls()
 
@@ -260,9 +262,11 @@ class _AnycastRun:
             phone_socket.close()
 
     def retransmitted_calls(self) -> dict[str, list[str]]:
-        """Return the Call-IDs of the calls that needed retransmissions, in a dict with two lists.
-        The key "for it" lists the calls with a message routed to the node that the test slows down.
-        The key "for others" lists the calls that never used that node.
+        """Return the Call-IDs of the calls that needed retransmissions, split by whether they used
+        the node that the test slows down.
+
+        The key "for it" lists the calls that sent a message to that node, and "for others" the
+        rest.
         """
         slow_node = self.nodes[-1].node_number
         groups: dict[str, list[str]] = {"for it": [], "for others": []}

@@ -119,7 +119,7 @@ class AnycastPhone(Phone):
         """Return the next datagram, ignoring any CANCEL for the call in `cancelled_call_id`.
 
         Such a CANCEL can come from a node that did not handle the INVITE. That node waits to learn
-        of the INVITE, and forwards the CANCEL statelessly if the wait times out (§16.10).
+        of the INVITE, and forwards the CANCEL statelessly if the wait times out (RFC 3261 §16.10).
         """
         while (data := super().receive_raw(timeout)) and data.startswith(b"CANCEL "):
             if Packet(data).get("call-id") != self.cancelled_call_id:
@@ -198,7 +198,9 @@ class CallScenarioRunner:
         self.expected_cdrs: dict[str, tuple[str, int]] = {}
 
     def _check_nonce_sharing(self) -> None:
-        """Check that a nonce is valid on every node, and each nonce count only once in total."""
+        """Check that a digest nonce is valid on every node, and that every node rejects a nonce
+        count that has already been used on any node.
+        """
         for phone in (self.caller_phone, self.callee_phone, self.second_callee_phone):
             authorization = phone.register_with_digest()
             phone.register_with_digest(times=2)
@@ -209,14 +211,16 @@ class CallScenarioRunner:
         self._wait_for_bindings_replicated(self.callee_username, 2)
 
     def _wait_for_bindings_replicated(self, user: str, phones: int) -> None:
-        """Wait until every node has this many bindings for a user."""
+        """Wait until `user` has exactly `phones` bindings on every node."""
         for node in self.nodes:
             assert wait_until(lambda node=node: count_bindings(node, user) == phones, 20.0), user
 
     def _call_and_receive_invites(
         self, *phones: Phone, headers: str = ""
     ) -> tuple[str, list[Packet]]:
-        """Call Bob and return Alice's INVITE as sent and as received by each phone."""
+        """Call the test callee and expect the INVITE at each of `phones`. Return the INVITE as
+        sent, and the list of INVITEs received.
+        """
         text = self.caller_phone.call(self.callee_username, headers)
         packets = [phone.expect(method="INVITE") for phone in phones]
         self.expected_cdrs[Packet(text.encode()).get("call-id")] = ("Downstream BYE", 200)
@@ -334,7 +338,9 @@ class CallScenarioRunner:
         hang_up(self.callee_phone, self.caller_phone, self.callee_phone, (text, packet, answer))
 
     def _call_with_push(self) -> None:
-        """Call a suspended app, which gets a push notification and registers from a new port."""
+        """Call a suspended mobile app. The app gets a push notification, registers from a new port,
+        and must receive the INVITE there.
+        """
         for app in (self.mobile_app_before_push, self.mobile_app_after_push):
             push_params = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
             app.contact = f"<sip:{app.user}@{app.address};{push_params}>;+sip.pnsreg"
@@ -435,9 +441,9 @@ def count_bindings(node: anycast.AnycastNode, user: str) -> int:
 def find_late_retransmissions(rounds: list[CallScenarioRunner]) -> list[str]:
     """Return the messages that the nodes still retransmit although the phones have responded.
 
-    Retransmissions that have already arrived are discarded, because a busy machine may have caused
-    them. The function then waits a little longer than T2, the longest interval between two
-    retransmissions.
+    `rounds` are the finished test rounds, whose phones are checked. Earlier retransmissions are
+    discarded, because a busy machine may have caused them. New ones are awaited for a little longer
+    than T2, the longest retransmission interval.
     """
     phones = {
         anycast_phone.sock: anycast_phone

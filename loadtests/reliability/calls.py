@@ -240,7 +240,9 @@ class _CallTerminationLoadTest:
             phone_socket.close()
 
     def _record_peak_dialog_counts(self) -> None:
-        """Record the dialog and profile counts while all calls are up."""
+        """Record the numbers of active and early dialogs, and of calls in the dialog profile "all".
+        This is called at the peak of the test, while all calls are up.
+        """
         self.peak_dialog_counts = {
             "dialogs": self.sipherd_process.statistics(
                 "dialog:active_dialogs", "dialog:early_dialogs"

@@ -7,8 +7,8 @@
     python -m loadtests.reliability.connections silent
 
 reloads: Each phone registers and stays connected. The server is reloaded repeatedly, sometimes with
-a new certificate, and finally upgraded. No connection may close, and the streams process must not
-grow.
+a new certificate, and finally upgraded. No connection may close, and the memory of the process that
+handles TLS must not grow.
 
 storm: All phones connect at once, and half of them retry every 0.5 s. All must register within 1.5
 times the duration of sequential handshakes, and none may be reset.
@@ -130,7 +130,9 @@ class _TlsPhone:
 
 
 async def _connect_and_register(phones: list[_TlsPhone]) -> None:
-    """Connect and register all phones, with limited concurrency."""
+    """Connect and register all phones, with a limited number of TLS handshakes in progress at
+    once.
+    """
     context, semaphore = insecure_tls_context(), asyncio.Semaphore(_CONCURRENT_HANDSHAKES)
 
     async def connect_one(phone: _TlsPhone) -> None:
@@ -142,7 +144,9 @@ async def _connect_and_register(phones: list[_TlsPhone]) -> None:
 
 
 def _stream_process_memory_bytes(server: Sipherd) -> int:
-    """Return the memory (PSS) of the streams processes in bytes."""
+    """Return the memory (PSS) in bytes of the server processes that handle TCP and TLS
+    connections.
+    """
     return sum(map(processes.pss_bytes, processes.child_pids_by_role(server.pid)["streams"]))
 
 
@@ -372,7 +376,9 @@ _TEST_BY_NAME = {
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
-    """Start a server, run the selected test, and return the report and whether it passed."""
+    """Start a server and run the TLS connection test named on the command line. Return the report
+    and whether it passed.
+    """
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     generate_certificate(directory)

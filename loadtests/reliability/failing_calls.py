@@ -4,10 +4,10 @@ shutdown.
     python -m loadtests.reliability.failing_calls [--upto 200] [--beyond 30] [--sample N]
         [--seed N] [WORD …]
 
-For every scenario and every system call made in it, n runs from 1 to `--upto` (if there are that
-many calls), followed by `--beyond` random higher values. `--sample` runs only that many random
-faults. WORDs select the scenarios and calls whose names contain them. Python's allocations are
-included, because every object uses malloc.
+For every scenario and every system call made in it, the first `--upto` invocations fail in turn,
+followed by `--beyond` random later ones. `--sample` runs only that many random faults. WORDs select
+the scenarios and calls whose names contain them. Python's allocations are included, because every
+object uses malloc.
 
 After each fault the supervisor must be alive (a start may fail with a message and status 1), all
 processes must run, REGISTER and OPTIONS must get responses, every confirmed registration must be in
@@ -94,7 +94,10 @@ def _storage_process_pid_range(bench: SyscallFaultTestBench) -> PidRange:
 @dataclass(frozen=True)
 class SyscallFaultScenario:
     """A test scenario that performs an action on a running server while one system call is made to
-    fail. `target_pid_range_getter` selects the affected processes.
+    fail.
+
+    The fault applies only to the processes whose PIDs are in the range that
+    `target_pid_range_getter` returns.
     """
 
     name: str
@@ -171,8 +174,8 @@ def _kill_and_replace_worker(bench: SyscallFaultTestBench) -> bool:
 
 
 def _add_and_remove_worker(bench: SyscallFaultTestBench) -> bool:
-    """Make the supervisor add a worker (SIGTTIN), stop the fault injection, and make it remove a
-    worker (SIGTTOU). Return True if both steps succeed.
+    """Make the supervisor add a worker (SIGTTIN) and then remove one (SIGTTOU). Return True if both
+    succeed. Faults are injected only during the first step.
     """
     if not _signal_and_await_new_workers(bench, signal.SIGTTIN):
         return False
@@ -236,7 +239,9 @@ class ServerStartFaultScenario(SyscallFaultScenario):
     def run_with_fault(
         self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
     ) -> FaultOutcome:
-        """Make one system call fail during startup; if the start fails, try once more."""
+        """Start a server while invocation number `occurrence` of `syscall` fails, and check that it
+        recovers. If that start fails, a second start without the fault must succeed.
+        """
         outcome = FaultOutcome()
         server = bench.new_server(
             self.uses_database,
@@ -421,7 +426,11 @@ class _FaultInjectionRun:
         call_count: int,
         args: argparse.Namespace,
     ) -> None:
-        """Make each occurrence of one system call fail in turn, in one scenario."""
+        """Run a scenario repeatedly, making a different invocation of `syscall` fail each time.
+
+        The first `args.upto` invocations fail in turn, and then `args.beyond` random later ones.
+        `call_count` is the number of invocations in a run without faults.
+        """
         misses = 0
         for occurrence in range(1, args.upto + 1):
             misses = 0 if self._inject_one_fault(scenario, syscall, occurrence) else misses + 1
@@ -436,7 +445,11 @@ class _FaultInjectionRun:
     def count_syscalls_per_scenario(
         self, name_filters: list[str]
     ) -> dict[tuple[SyscallFaultScenario, str], int]:
-        """Return the count of each system call in each scenario that `name_filters` selects."""
+        """Count how often each scenario makes each system call, keyed by (scenario, system call).
+
+        If `name_filters` is not empty, a pair is included only if its names contain one of those
+        words.
+        """
         call_counts: dict[tuple[SyscallFaultScenario, str], int] = {}
         for scenario in SCENARIOS:
             names = {syscall: f"{scenario.name} {syscall}" for syscall in ERRNO_BY_SYSCALL}
@@ -454,8 +467,11 @@ class _FaultInjectionRun:
     def inject_random_faults(
         self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
-        """Make randomly chosen system calls fail; every combination of scenario and system call is
-        equally likely.
+        """Run `args.sample` scenarios, each with one randomly chosen system call invocation
+        failing.
+
+        `call_counts` gives the number of invocations for each pair of scenario and system call.
+        Every pair is equally likely.
         """
         pairs = sorted(call_counts, key=lambda pair: (pair[0].name, pair[1]))
         for _ in range(args.sample):

@@ -8,7 +8,7 @@ with --how move, and the virtual IP moves to the second node.
 
 Ringing calls are then answered or cancelled. The others are ACKed, re-INVITEd, pinged, hung up, or
 ended by their lifetime. With --how return the first node restarts and gets the virtual IP back
-before the calls end. Every call must end as its phones intend and be counted once.
+before the calls end. Every call must end as its phones intend and have exactly one CDR.
 
 Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
@@ -287,7 +287,9 @@ class _FailoverRun:
                 self.nodes[1].ctl("dlg_end_dlg", dialog_id=call.call_id)
 
     def fail_over(self) -> None:
-        """Kill the first node unless --how is move, and move the virtual IP to the second."""
+        """Kill the first node and move the virtual IP to the second. With `--how move`, the first
+        node keeps running.
+        """
         first, second = self.nodes
         if self.args.how != "move":
             first.kill_all_processes()

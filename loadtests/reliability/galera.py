@@ -192,7 +192,9 @@ class GaleraCluster:
         return sum(int(node.wsrep_status(name) or 0) for node in self.nodes for name in names)
 
     def wait_synced(self) -> None:
-        """Wait until all running nodes have applied their receive queue."""
+        """Wait until all running Galera nodes have applied the writes received from the other
+        nodes.
+        """
         deadline = time.monotonic() + _SYNC_TIMEOUT_S
         for node in self.nodes:
             while node.wsrep_status("local_recv_queue") not in {"0", ""}:
@@ -303,7 +305,9 @@ class _ConcurrentlyRegisteringPhones:
 
 @contextmanager
 def running_sipherd_pair(directory: Path, url: str, mode: str) -> Iterator[list[StorageNode]]:
-    """Run two sipherd servers on one database."""
+    """Run two sipherd servers on the database at `url`, in the storage mode `mode`, and yield
+    them.
+    """
     nodes = []
     try:
         for name in ("one", "two"):
@@ -348,7 +352,9 @@ def _count_failed_cross_node_lookups(nodes: list[StorageNode], tries: int) -> in
 def _check_storage_mode(
     directory: Path, cluster: GaleraCluster, mode: str, args: argparse.Namespace
 ) -> list[str]:
-    """Test conflicts, crashes and quorum loss in one storage mode; return the failures."""
+    """Test write conflicts, database node crashes and quorum loss, and return the failures. `mode`
+    is sipherd's storage mode, such as "sql-only".
+    """
     failures: list[str] = []
     cluster.nodes[0].execute_sql("DELETE FROM location", "sipherd")
     with running_sipherd_pair(directory, cluster.url("sipherd"), mode) as nodes:

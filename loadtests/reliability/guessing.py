@@ -61,7 +61,10 @@ class PasswordGuesser(Phone):
 
 
 def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object]:
-    """Run the guesses against a new server and return the report."""
+    """Try `guess_count` wrong passwords against a new server, and return the report.
+
+    The guesses come from `phone_count` phones and target `user_count` users, half of which exist.
+    """
     with tempfile.TemporaryDirectory() as directory:
         server = Sipherd(Path(directory), settings=SERVER_SETTINGS_TOML)
         config = ("-c", str(server.config_path))

@@ -6,17 +6,17 @@ By default only workers are killed. `--roles all` kills every role except the su
 concurrently, on a node that uses write-through storage, tracks dialogs and replicates to a second
 node.
 
-Afterwards exactly the registrations that got a 200 must be in the table, in the database and on the
-other node. Every call must have ended and have one CDR, and the tables must be intact.
+Afterwards exactly the registrations that got a 200 must be in the location table, in the database
+and on the other node. Every call must have ended and have one CDR, and the tables must be intact.
 
 The JSON report gives two recovery times: until the new process exists (`replaced`) and, for
 workers, until a datagram sent to the killed worker's socket or shard right after the kill gets a
 response (`serving`).
 
-generator.c keeps the workers busy so that kills interrupt real work. None of its requests may time
-out unless the storage process is being killed. In that case a REGISTER gets 503 while it cannot be
-stored, and a phone starts over after a 32 s timeout, because workers may be killed before they can
-send the 503.
+The load generator (generator.c) keeps the workers busy so that kills interrupt real work. None of
+its requests may time out unless the storage process is being killed. In that case a REGISTER gets
+503 while it cannot be stored, and a phone starts over after a 32 s timeout, because workers may be
+killed before they can send the 503.
 
 Exit status: 1 if a check fails.
 """
@@ -92,7 +92,9 @@ class ProcessKiller:
         self._children_cached_at = 0.0
 
     async def kill(self, roles: list[str], kills: int, on_kill: Callable[[str], object]) -> None:
-        """Kill processes of the given roles, `kills` times in total."""
+        """Kill server processes of the given roles, `kills` times in total. `on_kill` is called
+        with the role for each kill.
+        """
         self._kills_left = kills
         self.poll_interval_s = (
             POLL_INTERVAL_S if len(roles) == 1 else _POLL_INTERVAL_FOR_SEVERAL_ROLES_S

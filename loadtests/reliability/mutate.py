@@ -5,10 +5,10 @@
 If permitted, the run uses a private network namespace so that mutated hosts and addresses lead
 nowhere. Otherwise messages that name foreign hosts are skipped.
 
-Memory check: the first half of the messages brings the server to its high-water mark. It then idles
-until the longest timer (Timer C, 181 s) has expired, and its anonymous memory is read. The same is
-done after the second half. The growth must be below 1 MB per million messages. Runs of under a
-million messages do not reach the high-water mark and skip this check (tests/hostile/test_memory.py
+Memory check: the first half of the messages brings the server to its peak memory use. The server
+then idles until the longest timer (Timer C, 181 s) has expired, and its anonymous memory is read.
+The same is done after the second half. The growth must be below 1 MB per million messages. Runs of
+under a million messages do not reach that peak and skip this check (tests/hostile/test_memory.py
 counts objects instead).
 
 Exit status: 1 if a process exited, a valid request got no response, the log has a traceback, or
@@ -176,7 +176,11 @@ def _anonymous_memory_bytes(server: Sipherd) -> int:
 def run(
     args: argparse.Namespace, directory: Path, is_isolated: bool
 ) -> tuple[dict[str, Any], bool]:
-    """Run the test and return the report and whether it passed."""
+    """Run the fuzz test and return the report and whether it passed.
+
+    `is_isolated` is True in a private network namespace, where it is safe to send messages that
+    name any host.
+    """
     started_at = time.monotonic()
     with Sipherd(directory) as server:
         pids = processes.process_tree_pids(server.pid)

@@ -4,13 +4,14 @@
         [--idle 2] [--json FILE]
 
 The server uses write-back storage, digest authentication and real-time dialog writes. During each
-outage, known users must register and call as before (p99 within the limit) and never be rejected,
-and an unknown user must get 503. After each outage the backlog must drain, and at the end the
-database must match the server.
+outage, known users must register and call as before (p99 latency may triple or rise by 20 ms,
+whichever is more) and never be rejected, and an unknown user must get 503. After each outage the
+queued writes must reach the database, and at the end the database must match the server.
 
-The full disk is a small tmpfs, which requires root. With --idle, a proxy in front of the database
-closes connections that are idle for that many seconds. With --dead 2 --hung 2 the run takes half a
-minute.
+--dead and --hung give the seconds of the crash and the hang, and --other those of each other
+outage. The full disk is a small tmpfs, which requires root. With --idle, a proxy in front of the
+database closes connections that are idle for that many seconds. With --dead 2 --hung 2 the run
+takes half a minute.
 """
 
 from __future__ import annotations
@@ -103,7 +104,9 @@ class OutageRun:
         self.unknown_user_count = 0
 
     def measure_traffic_latency(self, name: str, seconds: float) -> dict[str, Any]:
-        """Register and then call as known users for `seconds`, and return the latencies."""
+        """Send authenticated REGISTERs and then calls, for half of `seconds` each, and return their
+        latencies. The results are also recorded under `name`.
+        """
         phase_s = max(_MIN_LATENCY_MEASUREMENT_S, seconds / 2)
         result: dict[str, Any] = {"seconds": seconds}
         for mode, rate, load_options in (
@@ -128,8 +131,15 @@ class OutageRun:
         end: Callable[[], object],
         with_unknown_user: bool = True,
     ) -> None:
-        """Measure latency before and during a database outage, end the outage, and wait until the
-        server has written its queued changes.
+        """Cause one database outage, and check that the server's latency stays acceptable during
+        it. Afterwards, wait until the server has written its queued changes.
+
+        Args:
+            name: The label of this outage in the results.
+            seconds: The duration of the outage.
+            begin: Starts the outage.
+            end: Ends the outage.
+            with_unknown_user: Also check that a user who is not cached gets 503.
         """
         baseline = self.measure_traffic_latency(f"before {name}", min(seconds, 10.0))
         begin()
@@ -172,7 +182,9 @@ class OutageRun:
         return bool(row["in_use"] and row["current"])
 
     def check_unknown_user(self, name: str) -> None:
-        """Check that an uncached user gets 503 while the database is down."""
+        """Check that a user who is not cached gets 503 while the database is down. `name`
+        identifies the outage in the failure message.
+        """
         self.unknown_user_count += 1
         user = f"stranger{self.unknown_user_count}"
         with PasswordGuesser((self.server.host, self.server.port), user) as guesser:
@@ -218,7 +230,9 @@ def run_server_and_check(run: OutageRun) -> Iterator[None]:
 
 
 def _fill_database_disk(database: MariaDb) -> None:
-    """Fill the database's disk and then the free space in its tables."""
+    """Make database writes fail for lack of space. Fill the disk, then insert dummy rows to use up
+    the space that the tables have already allocated.
+    """
     fill_disk(database.directory)
     for row in _SQL_TO_FILL_DATABASE_DISK:
         with suppress(subprocess.CalledProcessError):  # the client fails once the table is full

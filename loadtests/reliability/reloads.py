@@ -4,9 +4,10 @@ use deliberately invalid files.
     python -m loadtests.reliability.reloads [--times 1000] [--rate N] [--picture FILE]
 
 Each SIGHUP loads a changed configuration or policy. Every third is broken, in varying ways, and
-must be rejected. Meanwhile phones register and call, and generator.c sends half the maximum load of
-two workers. No message may be lost or retransmitted and no call affected. After each reload all
-processes must have the same configuration revision, and memory and descriptors must not grow.
+must be rejected. Meanwhile phones register and call, and the load generator sends half the load
+that two workers can handle. No message may be lost or retransmitted and no call affected. After
+each reload all processes must have the same configuration revision, and memory and descriptors must
+not grow.
 
 Exit status: 1 if a check fails.
 """

@@ -337,8 +337,10 @@ def _run_fault_round_and_verify(phones: _RegisteringPhones) -> list[str]:
 def run(
     directory: Path, database: AnyDatabaseServer, mode: str, rounds: int, users: int, seed: int
 ) -> list[str]:
-    """Run rounds of REGISTERs and random faults until the database disagrees with what was
-    confirmed to the phones. Return those inconsistencies, if any.
+    """Run `rounds` rounds of REGISTERs and random faults, and return the inconsistencies found.
+
+    The test stops after the first round in which the database disagrees with what was confirmed to
+    the phones. `mode` is the servers' storage mode, such as "write-back".
     """
     rng = random.Random(seed)
     site = SharedDatabaseDeployment(directory, database, mode)

@@ -3,8 +3,9 @@
     python -m loadtests.reliability.simulated_nodes [--first 0] [--seeds 5000] [--jobs 2]
 
 Each seed runs two complete nodes with the set-up of docs/provider.md through crashes, failovers,
-partitions and clock steps, on a simulated clock and network. What the phones and carriers saw must
-agree with the nodes' CDRs, dialogs and counters. To see the messages of a seed that fails:
+partitions and clock steps, on a simulated clock and network. Seeds are numbered from --first. What
+the phones and carriers saw must agree with the nodes' CDRs, dialogs and counters. To see the
+messages of a seed that fails:
 
     python -m tests.simulation.nodes SEED --trace
 

@@ -1,4 +1,4 @@
-"""Two sites with a node pair each, and phones whose NAT admits only their own site.
+"""Test two sites with two nodes each. A phone's NAT admits only the site where it registered.
 
     python -m loadtests.reliability.sites [--phones 12] [--interval 10]
 
@@ -85,7 +85,9 @@ class CustomerPhone(Callee):
         return True
 
     async def stay_registered(self, interval: float) -> None:
-        """Keep refreshing the registration, switching sites when one fails."""
+        """Refresh the registration every `interval` seconds. If a REGISTER fails, switch to the
+        other site.
+        """
         while True:
             if await self.register():
                 await asyncio.sleep(interval)
@@ -242,7 +244,7 @@ class TwoSiteDeployment:
         return self.hosts[node_number].run(*arguments).strip()
 
     def has_registered_users(self, node_number: int, phones: int) -> bool:
-        """Return True if the number of registered users on a node equals `phones`."""
+        """Return True if a node has exactly `phones` registered users."""
         statistics = json.loads(
             self._run_sipherd_command(node_number, "ctl", "get_statistics", "registered_users")
         )
@@ -311,8 +313,10 @@ class _SiteMonitor:
         self.last_response_at = time.monotonic()
 
     def results(self) -> dict[str, Any]:
-        """Return what was measured at the second site since the last reset: the longest gap between
-        ping responses, the numbers of calls and of failed calls, and the slowest answer.
+        """Return the measurements at the second site since the last reset.
+
+        They are the longest gap between ping responses, the numbers of calls and of failed calls,
+        and the longest call set-up time.
         """
         return {
             "silence_s": round(self.longest_gap_s, 2),

@@ -4,9 +4,9 @@
 
 Phones register, refresh, unregister, let bindings expire and call each other. One load generator
 alternates refreshes and calls, another sends OPTIONS, and about 50 messages per second are mutated.
-Memory, descriptors, registrations, calls and transactions are sampled every few seconds. A line
-fitted to the second half must not rise, no process may be replaced, and no phone may get a wrong
-response or a timeout.
+Memory, descriptors, registrations, calls and transactions are sampled every few seconds. None of
+them may trend upwards in the second half of the run. No process may be replaced, and no phone may
+get a wrong response or a timeout.
 
 Exit status: 1 if a check fails.
 """
@@ -118,7 +118,9 @@ class _SoakTestRun:
         print(line, file=sys.stderr, flush=True)
 
     async def _register_without_refreshing(self) -> None:
-        """Keep registering new phones with a short expiry that never refresh."""
+        """Keep registering new phones that never refresh, so that their short-lived bindings
+        expire.
+        """
         traffic = self.traffic
         while not traffic.is_stopping:
             await asyncio.sleep(1 / _UNREFRESHED_BINDINGS_PER_S)
@@ -236,7 +238,9 @@ def _build_cpu_usage_panel(soak: _SoakTestRun) -> ChartPanel:
 
 
 def _print_resource_growth_table(soak: dict[str, Any]) -> None:
-    """Print the growth per process and per metric as a table."""
+    """Print how much each process's memory and descriptors, and each server metric, grew in the
+    second half of the run. `soak` is the test's report.
+    """
     print(f"{soak['minutes']:g} minutes, {soak['date']}")
     print(f"{'process':24} {'grew in the second half, kB':>28} {'descriptors':>12}")
     for name, growth in sorted(soak["memory_growth_bytes"].items()):

@@ -9,10 +9,11 @@ LAYOUT is one of the following (default: all):
 - `database`: like `address`, with one shared MariaDB on a third host.
 - `service`: with the shared database, Pacemaker also moves sipherd; there is no cluster link.
 
-For each event a new cluster is built in network namespaces (requires root), using the shipped
-resource agent and configuration files. Requires Debian's pacemaker, crmsh, corosync,
-resource-agents, keepalived, nftables and mariadb-server. Prints one JSON line per event with the
-longest outage and the lost calls and registrations.
+--only selects the failover events whose names contain WORD. For each event a new cluster is built
+in network namespaces (requires root), using the shipped resource agent and configuration files.
+Requires Debian's pacemaker, crmsh, corosync, resource-agents, keepalived, nftables and
+mariadb-server. Prints one JSON line per event with the longest outage and the lost calls and
+registrations.
 
 The event "link cut" ends during the split brain, in which a phone that has just registered with one
 node is unknown to the other. In the layouts with a database per node, it can therefore report lost
@@ -173,7 +174,10 @@ class _PhoneGroup:
         await asyncio.gather(*pending)
 
     async def finish_and_report(self) -> dict[str, Any]:
-        """Wait for recovery, end all calls, send a MESSAGE to each new user; return the results."""
+        """Wait until the service has recovered, end all calls, and return the results.
+
+        To detect lost registrations, a MESSAGE is sent to each user who registered during the test.
+        """
         started_at = time.monotonic()
         while time.monotonic() < started_at + WAIT_TIMEOUT_S:
             now = time.monotonic()
@@ -439,7 +443,7 @@ class HighAvailabilityPair:
         )
 
     def signal(self, node_number: int, name: str) -> None:
-        """Send a signal to all sipherd processes on a node."""
+        """Send the signal `name`, such as "KILL", to all sipherd processes on a node."""
         self.hosts[node_number].run("pkill", f"-{name}", "-f", "^sipherd: ")
 
     def stop(self) -> None:
@@ -448,8 +452,10 @@ class HighAvailabilityPair:
 
 
 def _build_pacemaker_crm_config(moves_sipherd: bool) -> str:
-    """Return the Pacemaker resource configuration that ships with sipherd, adapted to this test. It
-    gets the test's virtual IP, its paths and longer timeouts.
+    """Return the Pacemaker resource configuration that ships with sipherd, with this test's virtual
+    IP, paths and longer timeouts.
+
+    With `moves_sipherd`, Pacemaker moves the sipherd service as well as the virtual IP.
     """
     text = (
         _SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves_sipherd else "pacemaker.crm")

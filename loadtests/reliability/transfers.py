@@ -3,11 +3,12 @@
     python -m loadtests.reliability.transfers [--calls 400] [--rate 20] [--kills 40]
         [--way plain|hide|between] [--music]
 
-External callers reach local users, who transfer them to a carrier number (blind or attended) or
-park them for another user to retrieve. Some numbers are busy. With `--music` a media server plays
-music on hold, and every second caller sends it an SDP offer. The final connection is tested in both
-directions. Afterwards no dialog, carrier channel or profile member may be left, and each call must
-have one CDR.
+`--way` selects how the server handles the calls: as a proxy (plain), with topology hiding (hide) or
+as a B2BUA (between). External callers reach local users, who transfer them to a carrier number
+(blind or attended) or park them for another user to retrieve. Some numbers are busy. With `--music`
+a media server plays music on hold, and every second caller sends it an SDP offer. The final
+connection is tested in both directions. Afterwards no dialog, carrier channel or dialog profile
+entry may be left, and each call must have one CDR.
 
 Exit status: 1 if a caller was lost or a check fails.
 """
@@ -147,7 +148,9 @@ class _TransferTestRun:
         return (caller, caller_dialog), (bob, dialog)
 
     def _run_blind_transfer(self, scenario_number: int) -> None:
-        """Run a blind transfer of the caller to a carrier number."""
+        """Run a blind transfer of the caller to a carrier number. `scenario_number` makes the
+        usernames unique.
+        """
         caller, (bob, call) = self._establish_initial_call(scenario_number)
         party = self._create_party("carrier", f"far{scenario_number}")
         bob.refer(call, f"{party.user}@{DOMAIN}")
@@ -163,7 +166,9 @@ class _TransferTestRun:
         self._exchange_info_and_hang_up(caller, (bob, call))
 
     def _run_attended_transfer(self, scenario_number: int) -> None:
-        """Run an attended transfer of the caller to a carrier number."""
+        """Run an attended transfer of the caller to a carrier number. `scenario_number` makes the
+        usernames unique.
+        """
         caller, (bob, call) = self._establish_initial_call(scenario_number)
         party = self._create_party("carrier", f"far{scenario_number}")
         dialog = bob.call(f"sip:{party.user}@{DOMAIN}")
@@ -174,7 +179,9 @@ class _TransferTestRun:
         self._exchange_info_and_hang_up(caller, (party, party.wait_for_incoming_dialog()))
 
     def _run_park_and_retrieve(self, scenario_number: int) -> None:
-        """Run a scenario in which Bob parks the caller and Carol retrieves the call."""
+        """Run a scenario in which Bob parks the caller and Carol retrieves the call.
+        `scenario_number` makes the usernames and the parking slot unique.
+        """
         (caller, caller_dialog), (bob, call) = self._establish_initial_call(scenario_number)
         bob.refer(call, f"park{scenario_number}@{DOMAIN}")
         self._expect_transfer_done(bob, call)
@@ -200,7 +207,11 @@ class _TransferTestRun:
         first.hang_up(call, second)
 
     def run_scenario(self, kind: str, scenario_number: int) -> None:
-        """Run one scenario and record its success or failure."""
+        """Run one scenario and record its success or failure.
+
+        `kind` is "blind", "busy" (transfer to a busy number), "consulted" (attended transfer) or
+        "parked". `scenario_number` makes the usernames unique.
+        """
         scenarios = {
             "blind": self._run_blind_transfer,
             "busy": self._run_transfer_to_busy_target,

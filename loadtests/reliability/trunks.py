@@ -4,9 +4,9 @@
 
 In each round all attempts arrive at once, half at each node, and then 100 phones redial
 continuously. The carrier counts concurrent calls. A worker is killed with SIGKILL in round 2, and
-all of node 2 in round 3. In round 4 node 1 is alone and gets all channels once the other node's
-lease has expired. In the last round node 2 is back. After each round every node's call count must
-be zero.
+all of node 2 in round 3. In round 4 node 1 is alone and gets all channels once node 2's reservation
+of its share has expired. In the last round node 2 is back. After each round every node's call count
+must be zero.
 """
 
 from __future__ import annotations
@@ -252,8 +252,10 @@ class _TrunkLimitRun:
         await self.run_round("node 2 back", self.nodes)
 
     async def _place_calls_via_alternating_nodes(self) -> None:
-        """Make single calls at alternating nodes, so that the gateway's call quota has to move
-        between them.
+        """Make one call at a time, at each node in turn, to check that the nodes pass quota to each
+        other.
+
+        A node's quota is its share of the gateway's limit on concurrent calls.
         """
         for node in 5 * self.nodes:
             await asyncio.to_thread(

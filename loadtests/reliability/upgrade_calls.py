@@ -2,9 +2,9 @@
 
     python -m loadtests.reliability.upgrade_calls [--calls 5] [--first FOLDER]
 
-With --first the server starts from a compiled older version, so the new version has to read the
-dialog records that the old one wrote. After the upgrade the old workers are killed. Then every call
-must still pass requests between its parties, end with BYE and leave no dialog behind.
+With --first the server starts from the older version compiled in FOLDER, so the new version has to
+read the dialog records that the old one wrote. After the upgrade the old workers are killed. Then
+every call must still pass requests between its parties, end with BYE and leave no dialog behind.
 
 Exit status: 1 if a call is lost.
 """
@@ -67,7 +67,10 @@ def _exchange_requests_and_hang_up(caller: Party, dialog: Dialog, callee: Party)
 
 def _start_direct_call(party: _PartyFactory) -> _FinishCallCallback:
     """Set up a call between two parties, and return a function that checks and ends it after the
-    upgrade. The callee's name tells the policy whether to use topology hiding or B2BUA mode.
+    upgrade.
+
+    `party` creates the user agents. The test policy selects topology hiding or B2BUA mode by the
+    username that `party` gives the callee.
     """
     caller, callee = party("caller"), party("callee")
     return partial(
@@ -76,7 +79,9 @@ def _start_direct_call(party: _PartyFactory) -> _FinishCallCallback:
 
 
 def _call_and_refer(party: _PartyFactory, target_user: str) -> tuple[Party, Dialog]:
-    """Transfer a new call to `target_user`; return the transferee and its dialog."""
+    """Set up a call and transfer it to `target_user`; return the transferee and its dialog. `party`
+    creates the user agent for a given name.
+    """
     transferee, transferor = party("transferee"), party("transferor")
     dialog, transferor_dialog = transferee.establish_call_with_party(transferor)
     transferor.refer(transferor_dialog, f"{target_user}@{transferor.domain}")

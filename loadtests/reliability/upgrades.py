@@ -4,13 +4,13 @@
         [--reloads SECONDS]
 
 The versions are renumbered copies of this one, and a symlink selects the installed one. With
---first the server starts from a compiled older version. With --failing each upgrade is preceded by
-one that fails after its workers have started serving, and is rolled back. With --reloads, SIGHUP is
-also sent periodically.
+--first the server starts from the older version compiled in FOLDER. With --failing each upgrade is
+preceded by one that fails after its workers have started serving, and is rolled back. With
+--reloads, SIGHUP is also sent periodically.
 
-Meanwhile phones register and call, and generator.c offers a steady load. OPTIONS pings are sent
-continuously without retransmission. Each must get a response, and the longest wait is reported as
-the gap. No transaction may fail and no binding be lost. After each upgrade all serving processes
+Meanwhile phones register and call, and the load generator offers a steady load. OPTIONS pings are
+sent continuously without retransmission. Each must get a response, and the longest wait is reported
+as the gap. No transaction may fail and no binding be lost. After each upgrade all serving processes
 must run the new version, and memory and descriptors must not grow.
 
 Exit status: 1 if a check fails.
@@ -159,8 +159,10 @@ class _UpgradeTestRun:
     async def _install_and_upgrade(
         self, version: str, edits: TextReplacementByModule, outcome: str
     ) -> float:
-        """Install a version, start the upgrade with SIGUSR2, and return the seconds until the text
-        `outcome` appears in the server's log.
+        """Install `version` and upgrade the server to it with SIGUSR2.
+
+        Return the seconds until the text `outcome` appears in the server's log. `edits` are text
+        replacements in the installed source code, by module.
         """
         await asyncio.to_thread(self.server.installed_versions.install, version, edits)
         count_before = self.server.log.count(outcome)

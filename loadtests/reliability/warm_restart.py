@@ -6,8 +6,8 @@
 By default all processes are killed, and the time from the start to the first response to OPTIONS is
 measured. With `--how supervisor` only the supervisor is killed, which ends its children, and it is
 restarted after systemd's delay (RestartSec in conf/sipherd.service). The time is then measured from
-the kill, while generator.c keeps refreshing. Afterwards every binding must be unchanged in
-`ul_dump`, the table must be intact, and refreshes must work.
+the kill, while the load generator keeps sending REGISTER refreshes. Afterwards every binding must
+be unchanged in `ul_dump`, the location table must be intact, and refreshes must work.
 
 Exit status: 1 if a check fails or the restart exceeds the limit.
 """

@@ -37,7 +37,10 @@ def run_and_report(
     args: argparse.Namespace,
     show: Callable[[LoadTestJsonReport], None] | None = None,
 ) -> int:
-    """Run a test in a temporary directory, print its JSON report, and return the exit status."""
+    """Run a test in a temporary directory, print its JSON report, and return the exit status.
+
+    `show`, if given, is called with the report first, for example to print a table.
+    """
     name = Path(inspect.getfile(run)).stem
     with tempfile.TemporaryDirectory(prefix=f"{name}-") as directory:
         try:

@@ -4,8 +4,8 @@
         [--picture FILE]
 
 avalanche.c simulates the phones; its header comment lists the rules that they follow. The server
-has two workers, an empty cache and all users in a database. Afterwards every phone must be
-registered, no process may have been replaced, and the table must be intact.
+has two workers, an empty cache and all users in a database. After --within seconds every phone must
+be registered, no process may have been replaced, and the location table must be intact.
 
 Exit status: 1 if a check fails.
 """
@@ -96,8 +96,8 @@ def _read_progress(progress_file: Path) -> list[dict[str, Any]]:
 
 
 def _to_timeline(per_second_records: list[dict[str, Any]]) -> Timeline:
-    """Convert the per-second statistics of avalanche.c to a `Timeline` for the chart. Completed
-    registrations are shown as the chart's successful operations.
+    """Convert the per-second statistics of the load generator avalanche.c to a `Timeline` for the
+    chart. Completed registrations count as successful operations, and rejected ones as failures.
     """
     return Timeline(
         [

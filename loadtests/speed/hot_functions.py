@@ -79,8 +79,8 @@ def _find_modules_that_ran_c_function(
 
 
 def linker_glob_for_symbol(module: str, symbol: str) -> str:
-    """Return a linker glob pattern for a symbol, without the module's name and Cython's serial
-    numbers.
+    """Return a linker glob pattern that matches a compiled function's symbol. The module's name and
+    the serial numbers that Cython generates are replaced by `*`.
     """
     pattern = symbol.replace(mangle_module_name(module), "*")
     if re.match(r"__pyx_(?:pw|pf|gb|specialmethod)_", symbol) or "scope_struct" in symbol:

@@ -1,10 +1,11 @@
 """Count instructions per operation with Valgrind, independently of machine load.
 
-One worker's event loop runs with sockets on 127.0.0.1 and the default policy, plus a streams
-process for TCP and TLS. The provider, media and trunk calls use a complete worker with the
-configuration of `loadtests/nodes/setups`, and include the timekeeper's CDR and history. The kernel
-and the phones are not counted. Memory layout affects collisions in the interpreter's attribute
-cache by up to 1.4 %, so the lowest of several runs is used. Requires Debian's valgrind package.
+One worker's event loop runs with sockets on 127.0.0.1 and the default policy, plus the process that
+handles TCP and TLS. The provider, media and trunk calls use a complete worker with the
+configuration of `loadtests/nodes/setups`, and include writing the CDR and the call history. The
+kernel and the phones are not counted. Memory layout changes the count by up to 1.4 %, through
+collisions in the interpreter's attribute cache, so the lowest of several runs is used. Requires
+Debian's valgrind package.
 
     python -m loadtests.speed.instructions --only provider-carrier --runs 1 --by inclusive --top 80
 
@@ -72,7 +73,9 @@ def run_profiler(
     operations: Sequence[str], batch_count: int, directory: Path, env_padding_bytes: int = 0
 ) -> dict[str, Path]:
     """Run the benchmark operations under Valgrind, and return the profile file of each.
-    `env_padding_bytes` enlarges the environment, to vary the memory layout between runs.
+
+    Each operation is measured in `batch_count` batches of repetitions. `env_padding_bytes` enlarges
+    the environment, to vary the memory layout between runs.
     """
     command = [*_VALGRIND_COMMAND, f"--callgrind-out-file={directory}/%p", sys.executable]
     argv = [
@@ -112,7 +115,9 @@ def _collect_lowest_cost_profiles(
 
 
 def instructions_per_operation(profile: Path, batch_count: int = PROFILED_BATCH_COUNT) -> int:
-    """Return the number of instructions per operation in a profile."""
+    """Return the average number of CPU instructions per benchmark operation, from a Callgrind
+    profile that covers `batch_count` batches of operations.
+    """
     total = re.findall(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)[0]
     return int(total) // _OPERATIONS_PER_BATCH // batch_count
 
@@ -227,8 +232,8 @@ def count_uncompiled_function_calls(
 def _sum_costs_by_label(
     costs: _CostByFunction, label: Callable[[_ProfiledFunction], str]
 ) -> collections.Counter[str]:
-    """Group the profiled functions by the result of `label`, and return the total instruction count
-    of each group.
+    """Return the total instruction count of each group of profiled functions. `label` returns the
+    group of a function, for example its module.
     """
     totals: collections.Counter[str] = collections.Counter()
     for function, cost in costs.items():

@@ -2,9 +2,10 @@
 
     python -m loadtests.speed.limits [--workers 4] [--seconds 4] [--limit 200]
 
-Uses real processes. Prints the offered and admitted counts, the peak in any interval, and the cost
-of one check. For FEEDBACK the simulated CPU load follows the admitted rate; for NETWORK the
-simulated queue grows with the offered rate.
+Several processes call the rate limiter directly, without a server. Prints the offered and admitted
+counts, the peak in any interval, and the cost of one check. For the FEEDBACK algorithm the
+simulated CPU load follows the admitted rate; for NETWORK the simulated queue grows with the offered
+rate.
 """
 
 from __future__ import annotations
@@ -75,8 +76,10 @@ def _feed_load_samples(pipes: RateLimitTable, load_factor: int, until_ms: int) -
 def _measure_algorithm_at_load(
     algorithm: int, load_factor: int, arguments: argparse.Namespace, directory: Path
 ) -> bool:
-    """Measure one rate limit algorithm at one load, print the result, and return True if the limit
-    was never exceeded.
+    """Offer one rate limit algorithm `load_factor` times its limit, and print how much it admits.
+
+    Return True if the limit was never exceeded. NETWORK and FEEDBACK always pass, because they do
+    not limit a request count.
     """
     pipes = RateLimitTable.create(None, 16, _RATE_LIMIT_WINDOW_SETTINGS, seed=7)
     limit = {algorithms.ALGORITHM_NETWORK_LOAD: 5_000, algorithms.ALGORITHM_CPU_FEEDBACK: 10}.get(

@@ -111,7 +111,9 @@ def _measure_cpu_percent(server: Sipherd, phones: _PhonesBehindNat, seconds: flo
 
 
 def _pings_per_second(phones: _PhonesBehindNat, begin: int, end: int) -> list[int]:
-    """Return the number of pings received in each whole second."""
+    """Return the number of pings received in each second from `begin` up to, but excluding,
+    `end`.
+    """
     return [phones.ping_count_by_second[second] for second in range(begin, end)]
 
 

@@ -2,10 +2,10 @@
 
     python -m loadtests.speed.overload [--seconds 120] [--factor 2] [--policy-us N] [--untimed]
 
-The server gets half of the CPUs and the generator the other half. First the capacity is measured in
-a closed loop of refreshes and calls (one in five). Then `factor` times that load is offered in an
-open loop, with calls that last two seconds, followed by half the capacity for ten seconds. Goodput
-weights a call by its measured cost relative to a refresh.
+The server gets half of the CPUs and the generator the other half. First the capacity is measured
+with REGISTER refreshes and calls (one in five), sent as fast as the server responds. Then `factor`
+times that load is offered at a fixed rate, with calls that last two seconds, followed by half the
+capacity for ten seconds. Goodput weights a call by its measured cost relative to a refresh.
 
 `--policy-us` makes the policy burn that much CPU time per new request. `--untimed` checks only what
 does not depend on timing and measures nothing: it offers a `--rate` that is certainly too high
@@ -86,7 +86,9 @@ def _server_and_generator_cpus() -> tuple[set[int], set[int]]:
 
 @contextmanager
 def pin_to_cpus(cpus: set[int]) -> Iterator[None]:
-    """Pin the processes started in this context to the given CPUs."""
+    """Restrict this process to the given CPUs for the duration of the context. Processes that it
+    starts meanwhile keep the restriction.
+    """
     original = os.sched_getaffinity(0)
     os.sched_setaffinity(0, cpus)
     try:
@@ -120,8 +122,8 @@ class MemorySampler:
 
     @property
     def memory_growth(self) -> int:
-        """The growth in bytes of the workers' memory, from the end of the run's first quarter to
-        the peak in its last quarter.
+        """The growth of the workers' memory during the run, in bytes. It is the peak in the last
+        quarter of the run minus the value at the end of the first quarter.
         """
         quarter = max(1, len(self.samples) // 4)
         return max(self.samples[-quarter:]) - self.samples[quarter - 1] if self.samples else 0
@@ -201,7 +203,8 @@ def _offer_fixed_rate_load(
     server: Server, max_in_flight: int, rate: float, seconds: float, *options: object
 ) -> dict[str, Any]:
     """Send REGISTER refreshes and calls at a fixed rate, however slowly the server responds, and
-    return the load generator's result.
+    return the load generator's result. `options` are further command-line arguments for the
+    generator.
     """
     mix: tuple[object, ...] = (
         "-u",
@@ -235,7 +238,9 @@ def _repeat_load_until_enough_operations(
 def _measure_overload_phases(
     server: Sipherd, max_in_flight: int, args: argparse.Namespace, memory: MemorySampler
 ) -> dict[str, Any]:
-    """Measure the capacity, then run the overload and recovery phases."""
+    """Measure the server's maximum throughput, overload it, and then let it recover at half of that
+    maximum. Return the results, including the goodput as a fraction of the maximum.
+    """
     capacity = _measure_capacity(server, max_in_flight, min(args.seconds / 4, 5))
     rate = args.rate or args.factor * capacity["operations"]
     print(f"capacity {capacity}, offering {rate:.0f}/s", file=sys.stderr, flush=True)

@@ -49,7 +49,9 @@ class _PolicyBenchmark:
         self.callee_phone = ScriptedPhone("bob", address("192.0.2.2:5060"))
 
     def _route_without_policy_logic(self, request):  # type: ignore[no-untyped-def]
-        """Perform only the final action that conf/routing.py takes for this request."""
+        """Reply to, register or relay a request as the default policy would, but without its
+        checks. This is the baseline for measuring the cost of the policy.
+        """
         method = request.method
         if method == "OPTIONS":
             request.reply(200)

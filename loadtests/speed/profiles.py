@@ -3,8 +3,8 @@ measure the time of profile operations.
 
     python -m loadtests.speed.profiles [--workers 4] [--rounds 1000] [--cap 10]
 
-No server is used: real processes join the same profile at the same time. Prints how many rounds
-admitted exactly N, and the nanoseconds per operation for profiles of 10 to 20,000 calls.
+No server is used: several processes add calls to the same profile at the same time. Prints how many
+rounds admitted exactly N, and the nanoseconds per operation for profiles of 10 to 20,000 calls.
 """
 
 from __future__ import annotations
@@ -100,7 +100,9 @@ def _describe_profile_costs(size: int) -> str:
 
 
 def main() -> int:
-    """Run the cost benchmark and the race; return 1 if a round admitted the wrong number."""
+    """Time the dialog profile operations, then let several processes compete for a profile's call
+    limit. Return 1 if a round admitted more or fewer calls than the limit.
+    """
     parser = build_option_parser(__doc__, workers=4, rounds=1_000, cap=10)
     arguments = parser.parse_args()
     for size in _DIALOG_PROFILE_SIZES:

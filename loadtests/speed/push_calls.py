@@ -2,13 +2,13 @@
 
     python -m loadtests.speed.push_calls [--phones 20000] [--rate 200] [--seconds 10] [--answer-s 5]
 
-As a baseline, connected apps are called first, for a third of the time. Then suspended apps are
-called: each gets its push when the service responds, and one in ten is switched off. Ordinary calls
-run during both phases.
+As a baseline, connected mobile apps are called first, for a third of the time. Then suspended apps
+are called: each gets its push when the service responds, and one in ten is switched off. Ordinary
+calls run during both phases.
 
 The exit status is 1 if a call ends wrongly, a push is rejected, an ordinary call needs a
-retransmission or over 100 ms (p99), or the workers or `lookups` use over 32 kB per pending call and
-push.
+retransmission or over 100 ms (p99), or the workers or the process that sends the pushes (`lookups`)
+use over 32 kB per pending call and push.
 """
 
 from __future__ import annotations
@@ -57,14 +57,18 @@ _PUSH_COUNTER_NAMES: Final = ("pushes_sent", "pushes_refused", "phones_woken", "
 
 
 def _build_push_register(local_address: HasLocalAddress, user: str, transport: str) -> str:
-    """Build the REGISTER of an app, with push notification parameters."""
+    """Build a mobile app's REGISTER, with push notification parameters (RFC 8599) in its
+    Contact.
+    """
     return build_register_for_transport(
         local_address, user, transport, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
     )
 
 
 def _register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> None:
-    """Register all apps over one TCP connection and then close it."""
+    """Simulate suspended mobile apps: register `users` with push parameters over one TCP
+    connection, and then close it.
+    """
     phone = StreamPhone(port, None)
     for first in range(0, len(users), REGISTERS_IN_FLIGHT):
         batch = users[first : first + REGISTERS_IN_FLIGHT]
@@ -93,7 +97,12 @@ class _PushCallRun:
     async def run_phases(
         self, port: int, suspended_apps: list[str]
     ) -> dict[str, LoadTestJsonReport]:
-        """Call connected and then suspended apps, and return the results of both phases."""
+        """Call mobile apps that are connected, then apps that need a push notification; return the
+        results of both phases.
+
+        `port` is the port of the simulated push service, and `suspended_apps` are the usernames for
+        the second phase.
+        """
         address = (self.server.host, self.server.port)
         self.callers = [
             await SharedPhoneSocket.open(address)
@@ -142,7 +151,7 @@ class _PushCallRun:
         return web.Response()
 
     async def _reregister_app(self, user: str) -> None:
-        """Re-register an app over UDP."""
+        """Send the REGISTER of the simulated mobile app `user` over UDP, and record any failure."""
         phone_socket = self.rng.choice(self.lines)
         response = await UacTransaction(
             phone_socket, _build_push_register(phone_socket, user, "UDP")

@@ -10,8 +10,8 @@ Runs a standalone node and a pair with encrypted links on 127.0.0.1 and 127.0.0.
 * lag: from the 200 at the first node to the first OPTIONS that the second forwards to the phone.
   Limits: p50 <= 1 ms and p99 <= 10 ms when idle; p99 <= 50 ms at half the pair's capacity.
 * sync: the time that a new, empty second node takes from its first response until it has all
-  phones; the digests must then be equal. Also the first node's p99 while it sends all phones to a
-  node that has just joined. Limits: 1.5 s, and twice the normal p99.
+  phones; their checksums must then be equal. Also the first node's p99 latency while it sends all
+  phones to a node that has just joined. Limits: 1.5 s, and twice the normal p99.
 
 Exit status: 1 if a limit is exceeded or a phone is lost.
 """
@@ -127,7 +127,7 @@ def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
 
 
 def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
-    """Wait until both nodes have the same data."""
+    """Wait until both nodes have the same replicated data; raise ServerFailed on timeout."""
     if not wait_until(lambda: are_in_sync(first, second), WAIT_TIMEOUT_S):
         raise ServerFailed(
             f"the nodes do not agree: {first.cluster_status()} {second.cluster_status()}"

@@ -4,9 +4,10 @@
     python -m loadtests.speed.side_by_side --rows trunk,sql --rounds 1
     python -m loadtests.speed.side_by_side --rows minimal --opensips /usr/sbin/opensips
 
-Both servers are started once per row and loaded in alternating rounds. The cost is the CPU time of
-all processes of all nodes, including the work that follows seconds after a call. The results are
-Markdown tables; docs/performance.md describes the set-ups and the method.
+Each benchmark case is one row of the results. Both servers are started once per row and loaded in
+alternating rounds. The cost is the CPU time of all processes of all nodes, including the work that
+follows seconds after a call. The results are Markdown tables; docs/performance.md describes the
+set-ups and the method.
 
 `--rows` takes names of rows and of these groups:
 
@@ -90,7 +91,7 @@ class ServerComparisonRun:
         self.result_futures: dict[str, Future[ComparisonResult]] = {}
 
     def measure(self, name: str) -> None:
-        """Run the load of one benchmark case. Its result, or its failure, appears in
+        """Run the benchmark case `name`, and store a future for its result or exception in
         `result_futures`.
         """
         directory = self.directory / name
@@ -136,8 +137,14 @@ class ServerComparisonRun:
     def _run_rounds(
         self, deployments: Sequence[Deployment], title: str, max_ratio: float, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
-        """Load the servers in alternating rounds, and return a future that completes when both have
-        finished their cleanup after the load.
+        """Load the two servers in alternating rounds, and return a future for the comparison.
+
+        The future completes when both have finished their deferred work, such as writing CDRs.
+
+        Args:
+            title: The name of this comparison in the result table.
+            max_ratio: The highest acceptable ratio of the first server's CPU time to the second's.
+            cleanup: Stops the servers and their helper services. The future takes it over.
         """
         sipherd_meter, other_meter = run_alternating_rounds(
             deployments, self.args.rounds, self.args.seconds
@@ -189,8 +196,13 @@ class ServerComparisonRun:
 def _await_cleanup_and_get_result(
     cleanups: Sequence[Future[None]], result: Callable[[], ComparisonResult], cleanup: ExitStack
 ) -> ComparisonResult:
-    """Finish a benchmark case and return its result. First wait until both servers have done their
-    deferred work, such as writing CDRs, and then stop the case's services.
+    """Finish a benchmark case and return its result.
+
+    Args:
+        cleanups: Futures that complete when each server has done its deferred work, such as writing
+            CDRs.
+        result: Computes the result once they have completed.
+        cleanup: Stops the servers and their helper services.
     """
     with cleanup:
         for failure in [future.exception() for future in cleanups]:

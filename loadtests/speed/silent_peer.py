@@ -2,10 +2,10 @@
 
     python -m loadtests.speed.silent_peer [--how dead|frozen|cut] [--seconds 120]
 
-Two nodes run in network namespaces (requires root). The first receives more REGISTERs than its
-change log holds, with periodic bursts at full speed for measurement. Its median throughput and cost
-may be at most 5 % worse than before, and its clusterer may grow by at most 4 MB. When the peer
-returns, both nodes must agree within 5 s.
+Two nodes run in network namespaces (requires root). The first receives more REGISTERs than it can
+queue for replication, with periodic bursts at full speed for measurement. Its median throughput and
+CPU cost may be at most 5 % worse than before, and its replication process may grow by at most 4 MB.
+When the peer returns, both nodes must agree within 5 s.
 
 Exit status: 1 if a limit is exceeded, 77 if namespaces are not permitted.
 """
@@ -44,7 +44,7 @@ def _measure_register_burst(node: FaultInjectionNode, seconds: float) -> tuple[f
 
 
 def _clusterer_memory_bytes(node: FaultInjectionNode) -> int:
-    """Return the anonymous memory of a node's clusterer in bytes."""
+    """Return the anonymous memory of a node's cluster replication process in bytes."""
     return processes.private_memory_bytes(node.pids_by_role()["clusterer"][0])
 
 

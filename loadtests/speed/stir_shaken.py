@@ -105,8 +105,10 @@ class _SecsipidKamailio(Server):
 
 
 def _create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Server:
-    """Create a sipherd server whose policy performs one of the benchmarked STIR/SHAKEN operations
-    on each call.
+    """Create a sipherd server whose policy performs the STIR/SHAKEN `operation` on each call.
+
+    `files` is the directory with the signing key and the CA certificate, and `url` is the URL of
+    the signing certificate.
     """
     (directory / "policy.py").write_text(POLICY.format(check=_POLICY_CODE_BY_OPERATION[operation]))
     settings = (
@@ -173,7 +175,11 @@ def cpu_seconds(server: Server) -> float:
 
 
 def _measure_cpu_us_per_call(server: Server, operation: str, headers: list[str]) -> float:
-    """Start a server, fill its caches, and return its CPU time for each further call."""
+    """Start a server and return its CPU microseconds per call, measured after some warm-up calls.
+
+    One call is made per item of `headers`, with that header line added to its INVITE. `operation`
+    is the benchmarked STIR/SHAKEN operation, or "plain" for forwarding only.
+    """
     with server, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         driver = _BenchmarkCallGenerator(sock, server, operation != "plain")
         driver.place_calls(headers[:1])  # Kamailio's workers must not write the cache file at once

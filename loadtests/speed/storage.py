@@ -3,11 +3,13 @@
     python -m loadtests.speed.storage [--seconds 8] [--phones 10000] [--window 800] [--bar 8]
 
 Both are measured on the same server in the same run, with fsync on. Every 200 is sent after the
-commit.
+commit. --window is the number of REGISTERs in flight, and --bar the lowest acceptable ratio of the
+two rates.
 
     python -m loadtests.speed.storage --load [--phones 100000] [--bar 3]
 
-Measures the wall time and CPU time needed to load the rows at startup.
+Measures the wall time and CPU time needed to load the registrations at startup. Here --bar is the
+time limit in seconds.
 """
 
 from __future__ import annotations
@@ -128,7 +130,9 @@ def _measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.
 
 
 def _measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
-    """Time the loading of all rows at startup; return True if the target is met."""
+    """Measure how long a starting server takes to load its registrations from the database. Return
+    True if it is within the time limit (`--bar`) and the sampled users are registered.
+    """
     url = server.url("load")
     create_tables(url)
     phones, expires_at = args.phones, int(time.time()) + 86_400
@@ -173,7 +177,7 @@ def _create_write_through_node(directory: Path, url: str, phones: int) -> Storag
 
 
 def main() -> int:
-    """Run the benchmark and return 1 if the target is missed."""
+    """Run the selected benchmark; return 1 if it misses its threshold (`--bar`), otherwise 0."""
     parser = build_option_parser(__doc__, seconds=8.0, phones=0, window=800, bar=0.0)
     parser.add_argument("--load", action="store_true")
     args = parser.parse_args()

@@ -20,8 +20,9 @@ from loadtests.results.command import LoadTestJsonReport, build_option_parser, r
 
 
 def _time_db_command(config: Path, *arguments: str) -> tuple[LoadTestJsonReport, str]:
-    """Run a `sipherd db` command; return its elapsed and CPU time, and its output. The database
-    server's CPU time is not included.
+    """Run a `sipherd db` command, and return a dict of its elapsed and CPU time, and its output.
+
+    `config` is sipherd's configuration file. The database server's CPU time is not included.
     """
     before, started_at = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
     command = [sys.executable, "-m", "workers", "db", *arguments, "-c", str(config)]

@@ -5,8 +5,9 @@
 FOLDER is another sipherd tree, compiled in place. Both servers run at once and get short runs in
 turn. Noise affects adjacent runs alike, so the median of their ratios resolves a few percent even
 when single runs differ by a third. Memory layout changes a server's cost by up to 5 %, so both are
-restarted several times. Work that a server defers beyond its run is not counted; `side_by_side`
-describes the benchmark cases (`--rows`). The exit status is 1 if this version costs more.
+restarted several times. Work that a server defers beyond its run is not counted. `--rows` selects
+the benchmark cases, which side_by_side.py describes. `--pairs` is the number of runs per version.
+The exit status is 1 if this version costs more.
 """
 
 from __future__ import annotations
@@ -71,7 +72,9 @@ def _summarize_cpu_comparison(costs: list[tuple[float, float]]) -> dict[str, Any
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
-    """Compare the versions over several restarts; return the report and whether it passed."""
+    """Compare the CPU time of this sipherd version with another; return the report and whether it
+    passed. Both servers are restarted several times, to vary their memory layout.
+    """
     if not enter_private_network():
         raise NamespacesNotPermitted("this test needs permission to create a network namespace")
     costs: dict[str, list[tuple[float, float]]] = {name: [] for name in args.rows.split(",")}

@@ -7,9 +7,11 @@ Two real servers run the set-up of docs/provider.md in network namespaces (requi
 and carriers place local, incoming, outgoing, cancelled, unanswered, topology-hidden and transferred
 calls. At the end, what they saw is compared with both nodes' CDRs, dialogs and call counts.
 
-Faults: calm, move, kill, workers, drain, wipe, isolate, split and spool; see pair.py. A call may
-fail only in a split brain, or if it changed in the last moment before its node was cut off. The
-report lists those calls as "excused": they do not fail the test.
+Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (worker crashes), drain
+(graceful shutdown), wipe (erased disk), isolate (standby disconnected), split (split brain) and
+spool (unwritable CDR file). A call may fail only in a split brain, or if it changed in the last
+moment before its node was cut off. The report lists those calls as "excused": they do not fail the
+test.
 
 Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """

@@ -126,7 +126,7 @@ class UserAgent:
     # -- Requests that this agent sends ------------------------------------------------------------
 
     def register(self, on_response: ResponseHandler) -> None:
-        """Register this agent's contact for an hour."""
+        """Register this agent's contact for an hour, and pass the result to `on_response`."""
         leg = self._new_leg(f"<sip:{self.user}@{DOMAIN}>", f"sip:{DOMAIN}")
         self.send_request(leg, "REGISTER", on_response, "Expires: 3600\r\n")
 
@@ -175,7 +175,12 @@ class UserAgent:
         authorization: str = "",
         challenge_count: int = 0,
     ) -> None:
-        """Send a request, and repeat it with credentials if it is challenged."""
+        """Send a request, repeat it with credentials if challenged, and pass the result to
+        `on_response`.
+
+        `authorization` and `challenge_count` are set only for such a repetition. They are its
+        credentials header and the number of challenges so far.
+        """
 
         def on_any_response(status: int, response: Packet | None) -> None:
             credentials = Credentials(self.user, PASSWORD)
@@ -431,7 +436,9 @@ class UserAgent:
 
 
 def describe_message(agent: UserAgent, verb: str, data: bytes) -> str:
-    """Return one line about a message for a trace, such as "north gets 200 (1 BYE)"."""
+    """Return one trace line about a message, such as "north gets 200 (1 BYE)". It consists of the
+    agent's name, `verb`, the status or method, and the CSeq.
+    """
     message, name = Packet(data), agent.user if agent.role == "phone" else agent.role
     summary = message.start_line.removeprefix("SIP/2.0 ") if message.status else message.method
     return f"{name} {verb} {summary.removesuffix(' Status')} ({message.get('cseq')})"
@@ -455,7 +462,9 @@ def _build_final_headers_and_body(has_sdp: bool) -> str:
 
 
 def _build_cancel_or_failure_ack(method: str, invite: Packet, to: str = "") -> bytes:
-    """Build the CANCEL for an INVITE, or the ACK for its failure response."""
+    """Build the CANCEL for an INVITE, or the ACK for its failure response. For an ACK, `to` is the
+    response's To header, with its tag.
+    """
     route = "".join(f"Route: {item}\r\n" for item in invite.header_values("route"))
     return (
         f"{method} {invite.uri} SIP/2.0\r\nVia: {invite.get('via')}\r\nMax-Forwards: 70\r\n{route}"

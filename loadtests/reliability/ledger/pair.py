@@ -62,7 +62,9 @@ class ProviderNode(Sipherd):
         )
 
     def erase_disk(self) -> None:
-        """Empty `runtime_dir`, and create the database again as the manual says."""
+        """Simulate a replaced disk: empty the node's runtime directory and recreate the database
+        tables.
+        """
         shutil.rmtree(self.runtime_dir)
         self.runtime_dir.mkdir()
         create_tables(self.database_url)
@@ -319,7 +321,9 @@ class ProviderPair:
         self.split_brain_periods.append((started_at, time.monotonic()))
 
     def inject_unwritable_cdr_file(self, seconds: float) -> None:
-        """Make the active node's CDR file unwritable. keepalived must move the virtual IP."""
+        """Make the active node's CDR file unwritable for `seconds`. If keepalived is used, first
+        check that it moves the virtual IP to the standby.
+        """
         file = self.active_node.cdr_file
         file.touch()
         file.rename(f"{file}.{time.monotonic_ns()}")

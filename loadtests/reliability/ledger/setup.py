@@ -45,10 +45,11 @@ def build_policy() -> str:
 
 
 def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: bool = False) -> str:
-    """Return a node's configuration, without TLS.
+    """Return the TOML configuration of node number `node`, without TLS.
 
-    Its `runtime_dir` is `var` in `directory`, and its CDR file is in `directory` itself. Without
-    the peer's public key, the cluster link is not encrypted and users are not replicated.
+    The runtime directory is `directory`/var, and the CDR file is in `directory`. `peer_key` is the
+    other node's public key. Without it, the cluster link is not encrypted and subscribers are not
+    replicated. `is_anycast` selects anycast instead of active/standby.
     """
     server, cluster = _read_tutorial("toml")
     dialog = f'cdr_file = "{directory / CDR_FILE}"\n'

@@ -121,7 +121,7 @@ class Traffic:
         self.gateways["north"].requires_auth_for_calls = True
 
     def find_call_by_dialled_uri(self, uri: str) -> Call | None:
-        """Return the call to the number in a URI, if there is one."""
+        """Return the test call that dialled the number in `uri`, or None if there is none."""
         match = _DIALLED_NUMBER_PATTERN.search(uri)
         return self.calls.get(match[1]) if match else None
 
@@ -139,7 +139,11 @@ class Traffic:
     def start_call(
         self, kinds: list[str] | None = None, topology_hiding_fraction: float = 0.25
     ) -> Call:
-        """Register the phones of a new call of one of the given kinds, and then dial."""
+        """Start a new test call: register its phones and then dial.
+
+        Its scenario is chosen at random from `kinds`, by default from all of `CALL_SCENARIOS`. It
+        uses topology hiding with the probability `topology_hiding_fraction`.
+        """
         names = kinds or [*CALL_SCENARIOS]
         kind = self._random.choices(names, [CALL_SCENARIOS[item].weight for item in names])[0]
         call = self._plan_call(kind, self._random.random() < topology_hiding_fraction)
