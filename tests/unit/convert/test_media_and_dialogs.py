@@ -210,3 +210,21 @@ def test_options_that_differ_from_the_first_offers_are_reported(tmp_path, first,
     decisions = "".join(list_decisions(convert_text(tmp_path, script(main, routes=routes))))
     assert reported in decisions
     assert bool(decisions) == bool(reported)
+
+
+@pytest.mark.parametrize("tracking", ["", "create_dialog();"])
+def test_fixed_contact_still_works_if_the_call_is_record_routed(tmp_path, tracking):
+    text = f"""route {{
+        if (loose_route()) {{
+            if (match_dialog() && !validate_dialog()) exit;
+            t_relay(); exit;
+        }}
+        if ($rU == "1") record_route();
+        {tracking} t_on_reply("fix"); t_relay();
+    }}
+    onreply_route[fix] {{ fix_nated_contact(); }}"""
+    kit = converted_kit(tmp_path, text)
+    invite = kit.request("INVITE", "sip:1@192.0.2.7")[-1]
+    answer = kit.answer(invite, 200, headers={"Contact": "<sip:1@10.0.0.7:5070>"})[-1]
+    assert answer.header("Contact") == "<sip:1@192.0.2.7:5060>"
+    assert [sent.destination for sent in kit.follow_up(answer, "BYE")] == ["192.0.2.7:5060"]

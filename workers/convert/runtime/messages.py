@@ -268,8 +268,10 @@ def anchor_media(request: sipherd.Request, per_branch: bool = False, **options: 
 def fix_nated_contact(message: Any, as_alias: bool = False) -> None:
     """Write the source address into Contact, as its host and port or as the parameter `alias`.
     Kamailio changes only the first Contact.
+
+    A party on a connection keeps its host and port, because sipherd finds the connection by them.
     """
-    if (source := message.source) is None:
+    if (source := message.source) is None or (source.transport != "udp" and not as_alias):
         return
     values = message.headers.get_all("Contact", split=True)
     del message.headers["Contact"]
