@@ -81,7 +81,7 @@ class SettingsBuilder:
             {SCRIPT_PROPERTY_IS_KAMAILIO: ""} if is_kamailio else {}
         )
         self.current_script_setting = GlobalSetting("", [], 0, 0)
-        self.current_toml_setting_name = ""  # what it becomes, such as "[nat] ping"
+        self.current_toml_setting_name: str = ""  # what it becomes, such as "[nat] ping"
         self.listeners: list[str] = []  # as the script has them
         self.referenced_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
