@@ -20,7 +20,11 @@ from workers.convert.language.matching import (
 )
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.switches import CaseLabelComparison
-from workers.convert.language.variables import script_constant_value, translate_variable
+from workers.convert.language.variables import (
+    avoid_number_reformatting,
+    script_constant_value,
+    translate_variable,
+)
 from workers.convert.output.code import (
     ANY_TYPE,
     ATOM_PRECEDENCE,
@@ -176,6 +180,8 @@ def _compare_operands(
     is_null = format_expression(value.right).lower() in ("$null", "null")
     if scope.is_kamailio and constant == "" and value.operator == "==":  # but `!= ""` is numeric
         comparator = "eq"
+        if (as_text := avoid_number_reformatting(value.left)) is not value.left:
+            left = scope.translate_as_value(as_text)
     is_numeric |= scope.is_kamailio and (comparator, left.kind) == ("==", INT_TYPE)
     right = (translate_number if is_numeric and not is_null else _translate_operand)(
         scope, value.right

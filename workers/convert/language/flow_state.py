@@ -55,6 +55,8 @@ class Fact(StrEnum):
     PATH_HEADER_NOT_ADDED = "the script has not added a Path header"
     DIALOG_TRACKED = "the policy tracks the call, and so record-routes it"
     NEXT_HOP_FROM_LOOSE_ROUTE = "loose_route() has made a further Route the next hop"
+    IN_DEFAULT_REPLY_ROUTE = "the default reply route runs, or has called this route"
+    IN_NAMED_REPLY_ROUTE = "a reply route from t_on_reply() runs, or has called this route"
     MSG_APPLY_CHANGES_CALLED = "msg_apply_changes() has run"
 
 

@@ -224,6 +224,7 @@ class TranslationPass(RouteTranslator):
             total.reading_routes |= usage.reading_routes
             total.writing_routes |= usage.writing_routes
             total.request_type_mask_of_reads |= usage.request_type_mask_of_reads
+            total.lifetimes |= usage.lifetimes
             total.value_types |= usage.value_types
             total.may_be_read_from_earlier_route_run |= usage.may_be_read_from_earlier_route_run
         for route, kind in translation.route_state.return_type_by_route.items():

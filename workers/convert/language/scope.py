@@ -14,6 +14,7 @@ from workers.convert.language.ack_path import AckPath
 from workers.convert.language.flow_state import (
     REQUEST_ARRIVAL_STATE,
     UNREACHABLE_CODE_STATE,
+    Fact,
     FlowState,
     narrow_state_by_condition,
 )
@@ -73,6 +74,7 @@ ROUTING_PHASE_BY_ROUTE_TYPE: Final = {
 SIDE_EFFECT_SETS_FLAG = "flag"
 SIDE_EFFECT_LOGS_OR_EDITS_REPLY = "message"
 SIDE_EFFECT_OTHER = "other"
+LIFETIME_TRANSACTION, LIFETIME_RESPONSE = "transaction", "response"
 MAIN_ROUTE: Final = "route[]"
 DEFAULT_ONREPLY_ROUTE_KEY: Final = "onreply_route[]"  # it needs no arming
 # Keys in `TranslationScope.constants` for facts about the script as a whole.
@@ -122,6 +124,8 @@ class VariableUsage:
     value_types: set[str] = field(default_factory=set)
     # of a flag: the kinds of request for which it is read, as a bit mask
     request_type_mask_of_reads: int = 0
+    # of an AVP or flag: what the old server stores it with, its transaction or only a response
+    lifetimes: set[str] = field(default_factory=set)
     # a route may read the value from its own previous run
     may_be_read_from_earlier_route_run: bool = False
 
@@ -496,6 +500,32 @@ class TranslationScope:
         """Return the current route's usage record for a variable, creating it if needed."""
         return self.current_function.variable_usage.setdefault(name, VariableUsage())
 
+    def variable_lifetimes(self, is_avp: bool) -> set[str]:
+        """Return whether the AVPs or flags that the old server uses at the current statement belong
+        to the transaction or to one response. A route with several callers may use both.
+        """
+        is_shared = (
+            self.is_kamailio or not is_avp or self.is_modparam_enabled("tm.onreply_avp_mode")
+        )
+        lifetime_by_fact = {
+            Fact.IN_DEFAULT_REPLY_ROUTE: LIFETIME_RESPONSE,
+            Fact.IN_NAMED_REPLY_ROUTE: LIFETIME_TRANSACTION if is_shared else LIFETIME_RESPONSE,
+        }
+        found = {
+            each for fact, each in lifetime_by_fact.items() if self.may_have_request_fact(fact)
+        }
+        return found or {LIFETIME_TRANSACTION}
+
+    def may_read_hidden_value(self, name: str, is_avp: bool) -> bool:
+        """Return True if reading an AVP or flag here may give a value that the old server hides,
+        because it keeps those of a response apart from those of the transaction.
+        """
+        usage = self.previous_pass_variable_usage.get(name)
+        if not usage or name in self.current_function.assigned_variables:
+            return False
+        is_hidden = any(usage.lifetimes - {own} for own in self.variable_lifetimes(is_avp))
+        return is_hidden and self.routing_phase != ROUTING_PHASE_REQUEST
+
     def is_variable_read(self, name: str) -> bool:
         """Return True if any route read this script variable in the previous translation pass.
 
@@ -551,6 +581,7 @@ class TranslationScope:
         """
         usage = self.get_variable_usage(name)
         usage.value_types.add(value.kind)
+        usage.lifetimes |= self.variable_lifetimes(is_avp=False)
         if (
             not self.request_type_mask_for_flag_reads(name)
             & self.flow_state.reachable_request_types_mask

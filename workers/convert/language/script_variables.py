@@ -12,11 +12,7 @@ import re
 from typing import Final
 
 from workers.convert.language.scope import (
-    DEFAULT_ONREPLY_ROUTE_KEY,
-    ROUTING_PHASE_BY_ROUTE_TYPE,
-    ROUTING_PHASE_REPLY,
-    ROUTING_PHASE_REQUEST,
-    SUBROUTE_TYPES,
+    LIFETIME_RESPONSE,
     TranslationScope,
 )
 from workers.convert.language.variables import (
@@ -154,6 +150,7 @@ def _union_type(members: set[str]) -> str:
 def _record_write(scope: TranslationScope, name: str, kind: str) -> None:
     usage = scope.get_variable_usage(name)
     usage.writing_routes.add(scope.current_function.name)
+    usage.lifetimes |= scope.variable_lifetimes(is_avp=True)
     usage.value_types |= _MEMBER_TYPES_BY_UNION_TYPE.get(
         kind, _MEMBER_TYPES_BY_UNION_TYPE[ANY_TYPE]
     )
@@ -210,7 +207,9 @@ def read_script_variable(
             return scope.report_unsupported(text, f"only {setting} sets it")
         if _may_be_set_outside_converted_code(scope, variable):
             scope.add_report_note(f"{text}: no converted statement sets it")
-    if variable.variable_class in ("avp", "xavp") and _is_avp_set_in_separate_avp_list(scope, name):
+    if variable.variable_class in ("avp", "xavp") and scope.may_read_hidden_value(
+        name, is_avp=True
+    ):
         scope.add_report_note(f"{text}: the original hides the request's AVPs from the reply route")
     if variable.variable_class == "avp" and (
         variable.subscript not in ("", "0") or _avp_needs_stack(scope, name)
@@ -242,47 +241,16 @@ def _may_be_set_outside_converted_code(scope: TranslationScope, variable: Parsed
     return variable.variable_class == "avp" and bool(by_module)
 
 
-def _is_avp_set_in_separate_avp_list(scope: TranslationScope, name: str) -> bool:
-    """Return True if the current route reads an AVP that it cannot see in the original server.
-    Reply routes may have their own list of AVPs there, so they do not see the AVPs that other
-    routes set, and vice versa.
-    """
-    is_separate = scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY or not (
-        scope.is_kamailio or scope.is_modparam_enabled("tm.onreply_avp_mode")
-    )
-    previous = scope.previous_pass_variable_usage.get(name)
-    if not previous or name in scope.current_function.assigned_variables:
-        return False
-    if not is_separate:
-        is_called = scope.current_function.name.startswith(SUBROUTE_TYPES[ROUTING_PHASE_REPLY])
-        return not is_called and DEFAULT_ONREPLY_ROUTE_KEY in previous.writing_routes
-    contexts = {
-        ROUTING_PHASE_BY_ROUTE_TYPE[key.partition("[")[0]] for key in previous.writing_routes
-    }
-    if scope.routing_phase == ROUTING_PHASE_REPLY:
-        return bool(contexts - {ROUTING_PHASE_REPLY})
-    return ROUTING_PHASE_REPLY in contexts and scope.routing_phase != ROUTING_PHASE_REQUEST
-
-
 def avps_that_end_with_a_response(scope: TranslationScope) -> list[str]:
-    """Return the keys in `request.values` of the AVPs that only routes with a separate AVP list
-    set. The original server empties that list after each response.
+    """Return the keys in `request.values` of the AVPs that the old server keeps only while it
+    handles one response.
     """
-    has_shared_list = scope.is_kamailio or scope.is_modparam_enabled("tm.onreply_avp_mode")
-    has_named_routes = any(re.match(r"onreply_route\[[^]]", key) for key in scope.route_summaries)
-    # A route that both kinds of reply route may call counts as sharing the transaction's list.
-    separate_routes = (
-        (DEFAULT_ONREPLY_ROUTE_KEY,)
-        if has_shared_list and has_named_routes
-        else ("onreply_route[", SUBROUTE_TYPES[ROUTING_PHASE_REPLY])
-    )
     return sorted(
         name
         for (kind, _), name in scope.python_name_by_script_name.items()
         if kind in ("avp", "xavp")
         and (usage := scope.variable_usage.get(name))
-        and usage.reading_routes
-        and {route.startswith(separate_routes) for route in usage.writing_routes} == {True}
+        and usage.lifetimes == {LIFETIME_RESPONSE}
     )
 
 

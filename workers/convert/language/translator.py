@@ -135,6 +135,9 @@ class RouteTranslator(TranslationScope):
         context = ROUTING_PHASE_BY_ROUTE_TYPE[kind]
         is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
         self.flow_state = entry_state = entry_state or REQUEST_ARRIVAL_STATE
+        if kind == "onreply_route":
+            fact = Fact.IN_NAMED_REPLY_ROUTE if block.name else Fact.IN_DEFAULT_REPLY_ROUTE
+            self.flow_state = entry_state.with_facts([fact])
         self.current_function = RouteTranslationState(key, context)
         self.flow_state_at_returns = UNREACHABLE_CODE_STATE
         self.return_code = None
@@ -435,12 +438,8 @@ class RouteTranslator(TranslationScope):
         is_default_route = self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
         if is_default_route and return_code is not None:
             return return_code <= 0 if self.is_kamailio else return_code == 0
-        may_be_called_by_it = (
-            self.is_kamailio
-            and self.current_function.name.startswith(SUBROUTE_TYPES[ROUTING_PHASE_REPLY])
-            and ("onreply_route", "") in self.route_blocks
-        )
-        if is_default_route or (may_be_called_by_it and return_code == 0):
+        is_called_by_it = self.may_have_request_fact(Fact.IN_DEFAULT_REPLY_ROUTE)
+        if is_default_route or (self.is_kamailio and is_called_by_it and return_code == 0):
             self.add_report_note("in the default reply route, this result may drop the response")
         return False
 
