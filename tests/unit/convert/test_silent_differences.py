@@ -64,6 +64,7 @@ def convert(directory, head, main):
         (KAMAILIO, "$dlg_var(user) = $fU;", "4,096 bytes", False),
         ("", f'if ($sp) create_dialog("B"); else create_dialog(); {TIMEOUT}', "hangs up", True),
         ("", f'create_dialog("pB"); {TIMEOUT}', "hangs up", False),
+        ("", f'create_dialog(); {TIMEOUT} create_dialog("B");', "hangs up", False),
     ],
 )
 def test_difference_is_reported_only_where_it_exists(tmp_path, head, main, text, is_reported):

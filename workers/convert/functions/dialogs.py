@@ -83,6 +83,8 @@ _HAS_DIALOG_EXPRESSION: Final = PythonExpression(
     "request.dialog is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
 )
 _STATE_ACCOUNTING_ENABLED: Final = "the script accounts for the request"
+_STATE_DIALOG_WITHOUT_BYE: Final = "create_dialog() has run, but not with the flag B"
+_SCRIPT_RELAYS_WITHOUT_BYE: Final = "a call may be relayed without BYEs at its timeout"
 _STATE_AFTER_DLG_MANAGE: Final = "dlg_manage() has created the dialog"
 _STATE_PROFILE_SET_BEFORE_DIALOG: Final = "set_dlg_profile() has run before the dialog exists"
 _LONGEST_USUAL_CALL_S: Final = 6 * 3600
@@ -381,13 +383,14 @@ def _report_bye_at_dialog_timeout(scope: TranslationScope, is_chosen: bool) -> N
     original script did not. The note is added only if `is_chosen` is True, which means that the
     script sets its own timeout.
     """
-    requests_bye = ["B" in call.argument() for call in scope.script.calls("create_dialog")]
-    requests_bye += [
-        each.text != "0" for each in scope.script.assignments_to("$dlg_ctx(timeout_bye)")
-    ]
-    if scope.is_modparam_enabled("dialog.send_bye") or (requests_bye and all(requests_bye)):
+    sends_bye = any("B" in call.argument() for call in scope.script.calls("create_dialog"))
+    sends_bye &= not scope.is_variable_assigned(_SCRIPT_RELAYS_WITHOUT_BYE)
+    values = [each.text for each in scope.script.assignments_to("$dlg_ctx(timeout_bye)")]
+    if sends_bye or scope.is_modparam_enabled("dialog.send_bye") or (values and "0" not in values):
         scope.constants["the script ends calls at their timeout"] = ""
-    elif is_chosen:
+        return
+    scope.constants.pop("the script ends calls at their timeout", None)  # from an earlier pass
+    if is_chosen:
         scope.add_report_note("sipherd hangs up at the dialog timeout, but the original did not")
 
 
@@ -397,7 +400,10 @@ def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpress
         if not all(scope.is_modparam_enabled(f"dialog.ka_{end}") for end in ("timer", "interval")):
             return scope.skip_statement("keepalives need ka_timer and ka_interval")
         flags = {"ka-src": "P", "ka-dst": "p"}.get(flags, "")
-    scope.add_request_facts(_STATE_AFTER_DLG_MANAGE)
+    if "B" in flags:  # OpenSIPS adds the flags to an existing dialog
+        scope.add_request_facts(_STATE_AFTER_DLG_MANAGE, removed=[_STATE_DIALOG_WITHOUT_BYE])
+    else:
+        scope.add_request_facts(_STATE_AFTER_DLG_MANAGE, _STATE_DIALOG_WITHOUT_BYE)
     created = _create_dialog(scope, flags if re.fullmatch("[BPpRrE]+", flags) else "", call)
     is_in_dialog = negate_expression(build_out_of_dialog_condition(scope))
     is_known = scope.is_kamailio and call is not scope.current_call_if_result_unused
@@ -514,9 +520,13 @@ def _assign_cdr_field(
 def emit_cdr_fields(scope: TranslationScope) -> None:
     """Emit code that stores the acc module's extra CDR fields in the dialog before the INVITE is
     relayed. Add a note to the conversion report if the script enables accounting for a call that
-    sipherd does not track, because that call gets no CDR.
+    sipherd does not track, because that call gets no CDR. Also record whether the call's dialog
+    lacks the flag for BYEs at its timeout.
     """
     state = scope.flow_state
+    without_bye = state.request_types_with_fact(_STATE_DIALOG_WITHOUT_BYE)
+    if state.restricted_to_request_types(without_bye).is_reachable_by_initial_invite:
+        set_script_wide_flag(scope, _SCRIPT_RELAYS_WITHOUT_BYE)
     untracked = state.request_types_with_fact(_STATE_ACCOUNTING_ENABLED)
     untracked &= state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
     untracked &= ~state.request_types_with_fact(Fact.DIALOG_TRACKED)
