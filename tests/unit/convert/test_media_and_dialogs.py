@@ -97,6 +97,7 @@ def test_rtpengine_flags_apply_in_order(flags, options):
         ('$var(f) = "RTP/AVP"; route(more);', "port-latching"),
         ('switch ($rU) { case "1": $var(f) = "a"; if ($sp) break; $var(f) = ""; }', "a"),
         ('$var(f) = "RTP/AVP"; cache_fetch("local", "flags", $var(f));', "$var(f)"),
+        ('$var(a) = "x"; $var(b) = $var(a); $var(f) = $var(b);', "$var(a)"),
         ("$var(f) = $hdr(X-Flags);", "$hdr(X-Flags)"),
     ],
 )

@@ -29,7 +29,9 @@ _IMPLIED_FLAGS_REGEX_BY_MEDIA_PROFILE: Final = {
 }
 _IMPLIED_WITHOUT_RECORDING_REGEX: Final = r"record-call=(?:off|no)|metadata=\S+"
 _CLASSES_THAT_ONLY_THE_SCRIPT_SETS: Final = ("var", "vn", "avp", "xavp", "dlg_var", "dlg_val")
+# Beyond these limits, a variable's value counts as unknown.
 _MAX_VALUES: Final = 500
+_MAX_NESTED_VARIABLES: Final = 2
 _ValuesByVariable = dict[tuple[str, str], set[str]]
 
 
@@ -79,7 +81,9 @@ def _possible_texts(
         else:
             values = _possible_values(scope, part.text, statement, known)
         texts = {start + value for start in texts for value in values}
-    return texts if len(texts) <= _MAX_VALUES else {text}
+        if len(texts) > _MAX_VALUES:
+            return {text}
+    return texts
 
 
 def _possible_values(
@@ -88,10 +92,11 @@ def _possible_values(
     """Return the values that a variable can have in `statement`, by following its assignments."""
     parsed = parse_variable(variable)
     key, assignments = parsed[:2], scope.script.assignments_to(variable)
-    if parsed.subscript or parsed.transformations:
-        return {variable}
-    if key in known:
+    is_plain = not (parsed.subscript or parsed.transformations)
+    if is_plain and key in known:
         return known[key]
+    if not is_plain or len(known) >= _MAX_NESTED_VARIABLES:
+        return {variable}
     if not assignments or parsed.variable_class not in _CLASSES_THAT_ONLY_THE_SCRIPT_SETS:
         return {"" if variable == "$null" else variable}
     texts = {
