@@ -26,6 +26,8 @@ CHANGE = '$du = "sip:192.0.2.7";'
         ('if ($rm != "ACK") { CHANGE }', False),
         ("if (!has_totag()) { CHANGE }", False),
         ("route(EXITS); CHANGE", False),
+        ("if (has_totag() && !loose_route()) { CHANGE }", True),
+        ("if (!has_totag()) record_route(); else if (!loose_route()) { CHANGE }", False),
     ],
 )
 def test_destination_change_is_reported_if_an_ack_reaches_it(tmp_path, main, is_reported):

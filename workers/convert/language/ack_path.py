@@ -24,20 +24,19 @@ from workers.convert.script.grammar import (
     WhileStatement,
     walk_expression,
 )
-from workers.convert.script.index import expression_text
+from workers.convert.script.index import ScriptIndex, expression_text
 
-# The ACK is taken to have this server's Route.
-_FUNCTIONS_TRUE_FOR_ACK: Final = ("has_totag", "loose_route", "loose_route_mode")
 _MAX_ROUTE_DEPTH: Final = 50
 
 
 class AckPath:
     """The assignments and function calls of a script that an ACK may execute."""
 
-    def __init__(
-        self, routes: Mapping[tuple[str, str], RouteBlock], defines: Mapping[str, str]
-    ) -> None:
-        self._routes, self._defines = routes, defines
+    def __init__(self, routes: Mapping[tuple[str, str], RouteBlock], script: ScriptIndex) -> None:
+        self._routes, self._defines = routes, script.defines
+        self._true_functions = {"has_totag"}
+        if script.calls_matching(r"record_route\w*"):  # then the ACK has this server's Route
+            self._true_functions |= {"loose_route", "loose_route_mode"}
         self._node_ids: set[int] = set()
         self._may_return_by_route: dict[str, bool] = {}
         self._depth = 0
@@ -113,7 +112,7 @@ class AckPath:
         if isinstance(value, BinaryOperation) and value.operator in ("&&", "||"):
             left, undecided = self._evaluate(value.left), value.operator == "&&"
             return left - {undecided} | self._evaluate(value.right) if undecided in left else left
-        if isinstance(value, Call) and value.name in _FUNCTIONS_TRUE_FOR_ACK:
+        if isinstance(value, Call) and value.name in self._true_functions:
             return {True}
         for call in (node for node in walk_expression(value) if isinstance(node, Call)):
             self._node_ids.add(id(call))

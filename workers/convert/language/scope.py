@@ -215,7 +215,7 @@ class TranslationScope:
         self.route_blocks = route_blocks
         self.script = script
         self.defines = script.defines
-        self.ack_path: AckPath = last.ack_path if last else AckPath(route_blocks, script.defines)
+        self.ack_path: AckPath = last.ack_path if last else AckPath(route_blocks, script)
         self.source_location_by_line = source_location_by_line
         self.report = report
         self.function_name_by_route: dict[tuple[str, str], str] = (
