@@ -296,8 +296,12 @@ def _translate_isflagset(
     flag, function = scope.read_variable(name), scope.current_function
     if scope.is_variable_assigned(f"per branch {name}"):
         scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
-    if function.name == DEFAULT_ONREPLY_ROUTE_KEY and name not in function.assigned_variables:
-        scope.add_report_note(f"{name}: the original hides the request's flags here")
+    is_default = function.name == DEFAULT_ONREPLY_ROUTE_KEY
+    if scope.may_read_hidden_value(name, is_avp=False) or (
+        is_default and name not in function.assigned_variables
+    ):
+        why = "the original hides the request's flags from the default reply route, and vice versa"
+        scope.add_report_note(f"{name}: {why}")
     is_cleared = scope.routing_phase == ROUTING_PHASE_FAILURE and not scope.is_kamailio
     if is_cleared and any(
         scope.is_variable_assigned(f"{at} {name}") for at in _REQUEST_AND_BRANCH_ROUTE_CONTEXTS
