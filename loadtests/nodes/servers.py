@@ -277,9 +277,9 @@ class Sipherd(Server):
         """Run `sipherd table check` on this server's tables."""
         return self.run_command("table", "check", "-c", str(self.config_path))
 
-    def bindings(self, page: int = 0) -> dict[str, list[dict[str, Any]]]:
+    def bindings(self) -> dict[str, list[dict[str, Any]]]:
         """Return every AoR with its contacts, from `ul_dump`."""
-        dump = self.ctl("ul_dump", **({"page": page} if page else {}))
+        dump = self.ctl("ul_dump")
         return {row["AOR"]: row["Contacts"] for table in dump["Domains"] for row in table["AORs"]}
 
     def cpu_seconds_by_role(self) -> dict[str, float]:
