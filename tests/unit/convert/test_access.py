@@ -163,3 +163,16 @@ def test_own_subscriber_query_reads_ha1b_for_a_user_name_with_domain(tmp_path, u
     credentials = f'Digest username="{user}", realm="example.com", nonce="1", response="0"'
     call(kit, "sip:1@example.com", headers={"Proxy-Authorization": credentials})
     assert f"SELECT {column} AS c0 FROM people" in str(kit.database.asked)
+
+
+def test_opensips_loads_no_credential_from_a_null_or_empty_column(tmp_path):
+    head = 'modparam("auth_db", "load_credentials", "$avp(a)=a;$avp(b)=b;$avp(c)=c")\n'
+    head += 'modparam("auth_db", "calculate_ha1", 1)\n'
+    lines = 'if (!proxy_authorize("example.com", "people")) exit;'
+    lines += 'if ($avp(a) == NULL && $avp(b) == NULL) send_reply(404, "Only $avp(c)");'
+    kit = converted_kit(tmp_path, head + f"route {{ {lines} }}")
+    kit.database.script(
+        "CREATE TABLE people (username, ha1, a, b, c);"
+        "INSERT INTO people VALUES ('alice', 'secret', NULL, '', 'x')"
+    )
+    assert "404 Only x" in call(kit, "sip:1@example.com", password="secret")

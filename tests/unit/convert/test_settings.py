@@ -132,7 +132,10 @@ def test_setting_is_converted(tmp_path, head, setting, value):
         (modparam("acc.db_extra", "a=$dlg_var(b)"), "a=$dlg_var(b) is not written"),
         (modparam("topology_hiding.th_passed_contact_params", "a"), "th_passed_contact_params"),
         ('loadmodule "tls_mgm.so"', "tls_mgm.require_cert"),
-        (modparam("rtpengine.rtpengine_sock", "unix:/run/a"), "unix:/run/a"),
+        (
+            modparam("rtpengine.rtpengine_sock", "unix:/run/a") + "route[A] { rtpengine_offer(); }",
+            "unix:/run/a",
+        ),
         (modparam("htable.htable", "a=>dbtable=b"), "load a from its database table"),
         (modparam("lcr.tag_avp", "$avp(t)") + 'route[A] { xlog("$avp(t)"); }', "$avp(t)"),
         (

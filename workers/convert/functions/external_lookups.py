@@ -219,24 +219,29 @@ def _emit_sql_result_assignments(scope: TranslationScope, call: Call, outputs: s
     others = {}
     for at, target in enumerate(targets):
         if parse_variable(target).variable_class == "avp" and call.name != "sql_query_one":
-            emit_push_sql_column_to_avp(scope, target, at, keeps_empty=call.name == "sql_pvquery")
+            skipped = '(None, "")' if call.name == "avp_db_query" else "(None,)"
+            emit_push_sql_column_to_avp(scope, target, at, skipped if scope.is_kamailio else "")
         else:
             others[target] = PythonExpression(f"cell(lookup_result, 0, {at})", ANY_TYPE)
     emit_conditional_assignments(scope, PythonExpression("lookup_result.rows"), others)
 
 
 def emit_push_sql_column_to_avp(
-    scope: TranslationScope, avp: str, column_index: int, keeps_empty: bool = False
+    scope: TranslationScope, avp: str, column_index: int, skipped: str
 ) -> None:
-    """Emit code that pushes one column of an SQL result onto an AVP, with the first row on top."""
+    """Emit code that pushes one column of an SQL result onto an AVP, with the first row on top.
+
+    `skipped` is Python code for the values that set no AVP. If it is "", NULL becomes "<null>".
+    """
     variable = parse_variable(avp)
     if "$" in script_variable_name(variable):
         scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
         return
     values = f'if_null(value, "<null>") for value in column(lookup_result, {column_index})'
-    if scope.is_kamailio:
-        test = "is not None" if keeps_empty else 'not in (None, "")'
-        values = f"value for value in column(lookup_result, {column_index}) if value {test}"
+    if skipped:
+        values = (
+            f"value for value in column(lookup_result, {column_index}) if value not in {skipped}"
+        )
     scope.emit_line(f"{avp_stack(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]")
 
 

@@ -135,7 +135,9 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
         has_domain = PythonExpression('credential(request, "domain")', STR_TYPE)
         scope.emitted_nodes[-2:] = [IfNode(has_domain, [with_domain], [without_domain])]
     for at, avp in enumerate(loaded, 1):
-        emit_push_sql_column_to_avp(scope, avp, at)
+        emit_push_sql_column_to_avp(
+            scope, avp, at, "(None,)" if scope.is_kamailio else '(None, "")'
+        )
     return _build_password_code(
         PythonExpression("cell(lookup_result, 0, 0)", ANY_TYPE), not is_plain
     )

@@ -174,7 +174,7 @@ class SettingsBuilder:
         for settings, words in SCRIPT_FEATURES_NEEDED_BY_SETTINGS.items():
             is_concerned = any(fnmatch.filter(keys, pattern) for pattern in settings.split())
             if is_concerned and not self._uses_any(words):
-                return ", ".join(words.split())
+                return ", ".join(words.split()).replace("()", "() without arguments")
         return ""
 
     def _uses_any(self, patterns: str) -> bool:

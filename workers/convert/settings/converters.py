@@ -141,7 +141,7 @@ def _convert_use_domain(builder: SettingsBuilder, name: str, value: str) -> None
         builder.set_setting("[storage] use_domain", value != "0", name)
     if values.get("usrloc.use_domain", value) != values.get("auth_db.use_domain", value):
         builder.report_setting_needs_review(
-            "usrloc and auth_db differ in use_domain: sipherd uses it"
+            "usrloc and auth_db differ in use_domain: sipherd separates the domains for both"
         )
         value = "1"
     _convert_boolean(builder, name, value)

@@ -441,6 +441,7 @@ FUNCTIONS_BY_PASSIVE_MODULE: Final = {
     "http_client": "http_*",
     "permissions": "allow_* check_*address get_source_group",
     "rest_client": "rest_*",
+    "rtpengine": "*rtp* *_recording",
     "speeddial": "sd_lookup",
     "sqlops": "sql_*",
 }
