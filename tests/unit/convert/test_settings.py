@@ -131,7 +131,7 @@ def test_setting_is_converted(tmp_path, head, setting, value):
         (modparam("acc.db_extra", "a=$rs"), "a=$rs is not written"),
         (modparam("acc.db_extra", "a=$dlg_var(b)"), "a=$dlg_var(b) is not written"),
         (modparam("topology_hiding.th_passed_contact_params", "a"), "th_passed_contact_params"),
-        ('loadmodule "tls_mgm.so"', "tls_mgm.require_cert"),
+        ('socket=tls:10.0.0.1\nloadmodule "tls_mgm.so"', "tls_mgm.require_cert"),
         (
             modparam("rtpengine.rtpengine_sock", "unix:/run/a") + "route[A] { rtpengine_offer(); }",
             "unix:/run/a",
@@ -328,6 +328,7 @@ def test_listener_without_a_transport_has_tls_on_the_next_port(tmp_path):
 def test_each_tls_domain_has_its_own_verification(tmp_path, options, verifies_servers, decision):
     options += " server_domain=a server_domain=b client_domain=out certificate=[a]opensips.cfg"
     head = "".join(modparam(*f"tls_mgm.{option}".split("=")) for option in options.split())
+    head += "socket=tls:10.0.0.1\n"
     settings, decisions = convert_settings(tmp_path, f'loadmodule "tls_mgm.so"\n{head}{MAIN}')
     assert settings["tls"]["verify_servers"] is verifies_servers
     assert decision in decisions if decision else not decisions
@@ -378,6 +379,7 @@ def test_verified_tls_destinations_must_be_checked(tmp_path, transport, is_compl
         ('loadmodule "moon.so"\n' + modparam("moon.phase", 1) + modparam("moon.x_col", "y"), 1),
         (modparam("dialplan.table_name", "plans"), 0),
         (modparam("rr.append_fromtag", 0), 0),
+        ('loadmodule "tls_mgm.so"', 0),
     ],
 )
 def test_parameter_of_reported_or_unused_module_is_no_decision(tmp_path, head, count):

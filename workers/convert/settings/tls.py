@@ -77,8 +77,9 @@ def convert_tls_domains(builder: SettingsBuilder, name: str, value: str) -> None
         dict(map(_split_domain, builder.get_all_script_setting_values(f"tls_mgm.{option}_cert")))
         for option in ("verify", "require")
     )
+    is_server = builder.get_setting("listen", "tls") or builder.get_setting("listen", "wss")
     for domain in _list_domains(builder, "server") or [""]:
-        if "0" not in (verify.get(domain), require.get(domain)):
+        if is_server and "0" not in (verify.get(domain), require.get(domain)):
             prefix = f"[{domain}] " * bool(domain)
             builder.report_setting_needs_review(
                 f"{prefix}tls_mgm.require_cert: {_HINT_FOR_CLIENT_CERTIFICATES}", SEVERITY_SECURITY

@@ -222,6 +222,7 @@ this is the default, which the conversion assumes | nothing
     domain.domain_attrs_table=domain_attrs drouting.force_dns=1
     registrar.path_use_received=0 tls.tls_disable_compression=1 tls.renegotiation=0
     usrloc.db_update_as_insert=0 usrloc.handle_lost_tcp=0 permissions.load_backends=65535
+    rtpengine.setid_default=0
 the routing logic is in a KEMI script, which is not converted | missing safety
     cfgengine
 tunes the old server's processes, memory, caches or database access | nothing
