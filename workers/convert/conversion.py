@@ -213,7 +213,10 @@ def _convert(
     if preprocessor.is_m4_expanded:
         remarks.append(f"{script.name} was preprocessed with m4.")
     if names := unmet_ifdef_conditions(preprocessor.notes):
-        reasons = ", ".join(names)
+        reasons = ", ".join(
+            f"{text} until later" if text.split()[0] in preprocessor.defines else text
+            for text in names
+        )
         remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
     summary = summarize_verdicts(line_reports, bool(gaps))
     files = {

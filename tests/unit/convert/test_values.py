@@ -152,6 +152,11 @@ def test_routes_that_only_unconverted_code_runs_are_reported(tmp_path):
     assert found == ["DONE", "SEND"]
 
 
+def test_summary_says_that_a_name_is_defined_after_its_test(tmp_path):
+    script = KAMAILIO % ("#!ifdef LATE\nchildren=2\n#!endif\n#!define LATE", "exit;")
+    assert "LATE is not defined until later" in convert_text(tmp_path, script).general_notes[-1]
+
+
 def test_sql_values_are_bound(tmp_path):
     script = """
         $var(n) = 2;

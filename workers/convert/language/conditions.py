@@ -136,7 +136,8 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         translate_if(scope, nested)
         return
     if selects_ack_or_cancel(test):
-        _report_dropped_ack_cancel_actions(scope, statement.then_body)
+        others = scope.narrow_flow_state(before, test, True)
+        _report_dropped_ack_cancel_actions(scope, statement.then_body, not others)
     notes = slice(verdict_count, len(scope.report.verdicts_with_line_ranges))
     read_by_test = _variables_read(scope)
     scope.enclosing_conditions.append(test)
@@ -237,11 +238,12 @@ def _split_condition(statement: IfStatement) -> IfStatement | None:
 
 
 def _report_dropped_ack_cancel_actions(
-    scope: TranslationScope, statements: list[Statement]
+    scope: TranslationScope, statements: list[Statement], is_only_for_them: bool = True
 ) -> None:
     """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
     if scope.routing_phase == ROUTING_PHASE_REQUEST:
-        scope.skip_statement("sipherd handles ACK and CANCEL before the policy runs")
+        if is_only_for_them:
+            scope.skip_statement("sipherd handles ACK and CANCEL before the policy runs")
         if action := next(find_unconverted_actions(statements, scope.route_blocks, True), ""):
             scope.add_report_note(f"{action} does not run for ACK or CANCEL")
 

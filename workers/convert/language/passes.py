@@ -234,9 +234,7 @@ class TranslationPass(RouteTranslator):
         is_omitted = not translation.summary.has_side_effect and not key.startswith("route")
         for first, last, entry in translation.verdicts_for_report:
             if is_omitted and entry.verdict == VERDICT_CONVERTED:
-                entry = ReportEntry(
-                    VERDICT_NOTHING_TO_DO, f"{key} at most writes to the debug log or sets flags"
-                )
+                entry = ReportEntry(VERDICT_NOTHING_TO_DO, f"{key} needs no code in sipherd")
             self.report.verdicts_with_line_ranges.append((first, last, entry))
 
 
