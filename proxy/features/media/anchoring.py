@@ -29,6 +29,7 @@ from proxy.features.media.profiles import (
     callee_codec_options,
     caller_codec_options,
     media_profile_options,
+    uses_sdes,
 )
 from proxy.features.media.quality import (
     CallQualityStatsDict,
@@ -369,7 +370,10 @@ class SdpRewrite:
             session.caller_media_profile if receiver_tag == caller else session.callee_media_profile
         )
         transport = self.message_destination.transport if self.message_destination else UDP
-        command = dict(media_profile_options(profile, transport, self.sdp))
+        # A party that uses SRTP must keep it, even if the other party is a browser.
+        receiver = session.sdp_by_tag.get(receiver_tag)
+        keeps_srtp = receiver is not None and uses_sdes(receiver.received_sdp)
+        command = dict(media_profile_options(profile, transport, b"" if keeps_srtp else self.sdp))
         if self.disables_endpoint_learning:
             command.update(ENDPOINT_LEARNING_OFF_OPTION)
         if session.carries_sdp_answer(self.message):

@@ -42,6 +42,13 @@ def is_websocket(transport: int) -> bool:
     return transport in (WS, WSS)
 
 
+def uses_sdes(sdp: bytes) -> bool:
+    """Return True if an SDP requires SRTP and carries its keys (SDES, RFC 4568). Browsers never
+    use SDES (RFC 8827 §6.5).
+    """
+    return b"RTP/SAVP" in sdp and b"a=crypto:" in sdp
+
+
 def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:
     """Return relay options that offer the callee only `codecs`, plus unchanged DTMF events."""
     codec_options: BencodeValue = {
@@ -72,6 +79,6 @@ def media_profile_options(profile: str, transport: int, sdp: bytes) -> dict[str,
     """
     if not profile and is_websocket(transport):
         profile = _WEBRTC_PROFILE
-    elif not profile and b"RTP/SAVPF" in sdp:
+    elif not profile and b"RTP/SAVPF" in sdp and not uses_sdes(sdp):
         profile = "rtp"
     return MEDIA_PROFILES.get(profile, _PASSTHROUGH_PROFILE)

@@ -507,3 +507,13 @@ def test_invalid_anchor_media_arguments_raise(tmp_path, arguments):
     call = Call(MediaProxy(tmp_path, policy))
     call.send_invite()
     assert call.alice.received[-1].status == 480
+
+
+@pytest.mark.parametrize(
+    ("offered", "protocol"), [("RTP/SAVP", None), ("RTP/SAVPF", None), ("RTP/AVP", b"RTP/AVP")]
+)
+def test_srtp_caller_is_not_downgraded_by_a_webrtc_answer(call, offered, protocol):
+    offer = sdp(4000).replace("RTP/AVP", offered) + "a=crypto:1 x\r\n"
+    call.request(call.alice, "INVITE", offer, uri=call.bob.aor, is_initial=True)
+    call.reply(call.bob, 200, "INVITE", sdp(5000).replace("RTP/AVP", "UDP/TLS/RTP/SAVPF"))
+    assert [each.get(b"transport-protocol") for each in call.relay.commands] == [None, protocol]

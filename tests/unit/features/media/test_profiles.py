@@ -17,6 +17,7 @@ PLAIN, BROWSER = b"m=audio 4000 RTP/AVP 0", b"m=audio 4000 UDP/TLS/RTP/SAVPF 111
         ("", WSS, b"m=audio 4000 RTP/SAVP 0", "UDP/TLS/RTP/SAVPF"),
         ("", UDP, BROWSER, "RTP/AVP"),  # phones do not support DTLS-SRTP
         ("", UDP, b"m=audio 4000 RTP/SAVP 0", None),  # the sender's profile is kept
+        ("", UDP, b"m=audio 4000 RTP/SAVPF 0\r\na=crypto:1 x", None),  # a phone, not a browser
         ("", TLS, PLAIN, None),
         ("srtp", WSS, PLAIN, "RTP/SAVP"),
         ("srtp", UDP, BROWSER, "RTP/SAVP"),
