@@ -114,14 +114,14 @@ def test_every_value_of_computed_flags_is_checked(tmp_path, main, reported):
         ("", "RTP/AVP", ("", "")),
         ("", WEBRTC, ("webrtc", "webrtc")),
         ("RTP/AVP", WEBRTC, ("webrtc", "rtp")),
-        ("RTP/SAVPF", "RTP/SAVP", ("srtp", "webrtc")),
+        ("RTP/SAVPF", "RTP/SAVP", ("", "webrtc")),
+        ("", "RTP/SAVPF", ("", "")),
     ],
 )
 def test_flags_and_offer_decide_the_media_profiles_at_run_time(tmp_path, flags, offered, profiles):
     kit = converted_kit(tmp_path, script('rtpengine_offer("ICE=remove $hdr(X-Flags)");'))
-    body = re.sub("RTP/AVP", offered, OFFER["body"]) + "a=fingerprint:sha-1 00\r\n" * (
-        offered == WEBRTC
-    )
+    key = "a=fingerprint:sha-1 00" if offered == WEBRTC else "a=crypto:1 x"
+    body = OFFER["body"].replace("RTP/AVP", offered) + f"{key}\r\n"
     headers = OFFER["headers"] | {"X-Flags": f"force {flags}"}
     invite = kit.request("INVITE", "sip:1@192.0.2.7", body=body, headers=headers)[-1]
     answer = kit.answer(invite, 200)[-1]

@@ -414,6 +414,13 @@ def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpress
     return logical_or(is_in_dialog, created) if is_known else created
 
 
+def _convert_fix_route(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.statement in scope.ack_path:
+        scope.add_report_note("an ACK with a wrong Request-URI or Route is not repaired")
+    scope.emit_line("request.fix_route()")
+    return TRUE_LITERAL
+
+
 def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> PythonExpression:
     _assign_dialog_timeout(scope, None, translate_argument(scope, call.arguments[0]))
     return TRUE_LITERAL
@@ -569,6 +576,7 @@ CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "is_direction": _convert_is_direction_function,
     "flag": _convert_script_flag_function,
     "create_dialog": _convert_create_dialog,
+    "fix_route": _convert_fix_route,
     "dialog_timeout": _convert_dialog_timeout,
     "profile": _convert_dialog_profile_function,
     "accounting": _convert_accounting,

@@ -250,11 +250,9 @@ def anchor_media(request: sipherd.Request, per_branch: bool = False, **options: 
     decides between WebRTC and plain RTP.
     """
     offer = request.body
-    if b"RTP/SAVPF" in offer and b"a=fingerprint" in offer:
+    if b"RTP/SAVPF" in offer and b"a=crypto:" not in offer:
         earlier = None if per_branch else media_options(request).get("callee")
         options = {"caller": "webrtc", "callee": earlier or "webrtc"} | options
-    elif b" RTP/SAVP " in offer and b" RTP/AVP " not in offer:
-        options["caller"] = "srtp"
     if per_branch:
         profiles = request.values.setdefault("media profiles", set())
         profiles.add(options.get("callee"))

@@ -90,7 +90,7 @@ request.dialog is not None | bool
     match_dialog is_known_dlg
 request.validate_dialog() == sipherd.Validity.VALID | bool
     validate_dialog $rc
-request.fix_route() | act
+request.fix_route() | fix_route
     fix_route_dialog
 request.join_profile(name, value) | profile
     set_dlg_profile unset_dlg_profile is_in_profile ([\w.-]+(/[sb])?, *)
