@@ -109,10 +109,8 @@ _ASSIGNER_BY_VARIABLE_CLASS: Final = (
     | relays.ASSIGNMENT_TRANSLATORS_BY_VARIABLE
 )
 # The uses of a stored return code that give the same result for all error codes.
-_SIGN_ONLY_USES: Final = frozenset(
-    {USE_AS_CONDITION, USE_IN_LOG, "> -1", "<= -1"}
-    | {f"{sign} {number}" for sign in ("==", "!=", "<", "<=", ">", ">=") for number in (0, 1)}
-) - {"> 1", "<= 1"}
+_SIGN_TESTS: Final = "< 0, <= 0, > 0, >= 0, == 0, != 0, == 1, != 1, < 1, >= 1, > -1, <= -1"
+_SIGN_ONLY_USES: Final = frozenset([USE_AS_CONDITION, USE_IN_LOG, *_SIGN_TESTS.split(", ")])
 
 
 class RouteTranslator(TranslationScope):

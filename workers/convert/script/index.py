@@ -141,8 +141,10 @@ class ScriptIndex:
         """Return the ways in which the script reads a variable: a comparison such as "< 0",
         `USE_AS_CONDITION`, `USE_IN_LOG` or `USE_AS_VALUE`.
         """
-        wanted = self._parse_variable(variable)
-        found = (uses for each, uses in self._uses_by_variable.items() if each[:2] == wanted[:2])
+        key = _variable_key(self._parse_variable(variable))
+        found = (
+            uses for each, uses in self._uses_by_variable.items() if _variable_key(each) == key
+        )
         return set[str]().union(*found)
 
     def assignments(self, *variable_classes: str) -> list[IndexedAssignment]:
@@ -153,8 +155,8 @@ class ScriptIndex:
 
     def assignments_to(self, variable: str) -> list[IndexedAssignment]:
         """Return all assignments to one variable, such as "$var(flags)", with any index."""
-        wanted = self._parse_variable(variable)
-        return [each for each in self._assignments if each.variable[:2] == wanted[:2]]
+        key = _variable_key(self._parse_variable(variable))
+        return [each for each in self._assignments if _variable_key(each.variable) == key]
 
     def _resolve(self, text: str) -> str:
         return self.defines[text].strip().strip("\"'") if text in self.defines else text
@@ -234,6 +236,12 @@ class ScriptIndex:
                 self._uses_by_variable.setdefault(variable, set()).add(use)
                 inner = variable.argument, variable.subscript, *variable.transformations
                 self._add_reads(" ".join(inner), use if use == USE_IN_LOG else USE_AS_VALUE)
+
+
+def _variable_key(variable: ParsedVariable) -> tuple[str, str]:
+    """Return a key that all spellings of a variable share; Kamailio may ignore an AVP's case."""
+    is_avp = variable.variable_class == "avp"
+    return variable.variable_class, variable.argument.lower() if is_avp else variable.argument
 
 
 def _nested_statements(statements: list[Statement]) -> Iterator[Statement]:
