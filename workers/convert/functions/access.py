@@ -300,9 +300,8 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
     """
     limit = scope.modparam("pike.reqs_density_per_unit") or "30"
     unit = scope.modparam("pike.sampling_time_unit") or "2"
-    if scope.routing_phase == ROUTING_PHASE_REPLY or not re.fullmatch(
-        r"[1-9]\d{0,6} [1-9]\d*", f"{limit} {unit}"
-    ):
+    are_numbers = re.fullmatch(r"[1-9]\d{0,6} [1-9]\d*", f"{limit} {unit}")
+    if scope.routing_phase == ROUTING_PHASE_REPLY or not are_numbers:
         return reject_script_function_call(scope, call, "configure [flood]", SEVERITY_SECURITY)
     seconds = _flood_ban_seconds(scope)
     if not seconds or int(unit) > _MAX_FLOOD_SAMPLING_SECONDS or _is_statement_conditional(scope):

@@ -386,8 +386,7 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
         text = as_str(translate_format_string(scope, uri)).text
         user, domain = (f'uri_part({text}, "{item}")' for item in ("user", "host"))
     values = {"username": user}
-    uses_domain = ((scope.modparam(f"{item}.use_domain") or "0") for item in (module, module[:-3]))
-    if any(item.lower() not in ("0", "no") for item in uses_domain):
+    if any(scope.is_modparam_enabled(f"{item}.use_domain") for item in (module, module[:-3])):
         values["domain"] = domain
     if is_group:
         values["grp"] = as_str(translate_argument(scope, call.arguments[1])).text

@@ -302,13 +302,10 @@ def _report_module_variable(builder: SettingsBuilder, name: str, value: str) -> 
 
 def _convert_address_family(builder: SettingsBuilder, name: str, value: str) -> None:
     if any("[" in listener for listener in builder.listeners):
-        builder.report_setting_needs_review(
-            f"{name}: with an IPv6 listener, sipherd uses AAAA", SEVERITY_MINOR
-        )
+        text = f"{name}: with an IPv6 listener, sipherd uses AAAA"
+        builder.report_setting_needs_review(text, SEVERITY_MINOR)
     else:
-        builder.report_setting_has_no_effect(
-            "without an IPv6 listener, sipherd uses no AAAA records"
-        )
+        builder.report_setting_has_no_effect("sipherd uses AAAA records only with an IPv6 listener")
 
 
 def _convert_cdr_fields(builder: SettingsBuilder, name: str, value: str) -> None:

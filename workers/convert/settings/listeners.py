@@ -211,19 +211,15 @@ def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str)
         for transport in ("tcp", "tls")
         for address in builder.get_list_setting("listen", transport)
     }
-    if (
-        not ports
-        and route
-        and route.name == "xhttp:request"
-        and len({*port_by_listener.values()}) == 1
-    ):
-        ports = {*port_by_listener.values()}
+    listened = {*port_by_listener.values()}
+    if not ports and route and route.name == "xhttp:request" and len(listened) == 1:
+        ports = listened
+    ports &= listened
     moved = [listener for listener, port in port_by_listener.items() if port in ports]
     for transport, address in moved:
         builder.get_list_setting("listen", transport).remove(address)
         builder.append_to_list_setting("listen", "ws" if transport == "tcp" else "wss", address)
     if moved:
-        ports &= {*port_by_listener.values()}
         text = f"port {' and '.join(sorted(ports))} now accepts only WebSocket, and no plain SIP"
         is_sip_port = bool(ports & {"5060", "5061"})
         builder.report_setting_needs_review(

@@ -176,21 +176,20 @@ SETTING_TABLE_TEXT: Final = """
 [tables.NAME] | tables
     htable.htable
 routing.py | policy
-    force_rport
-    usrloc.nat_bflag dialog.dlg_flag dialog.timeout_avp tm.fr_inv_timer_avp tm.fr_timer_avp
-    dispatcher.hash_pvar dispatcher.flags dispatcher.use_default dispatcher.force_dst
-    registrar.append_branches topoh.mask_callid topoh.so topos.so topology_hiding.th_callid_prefix
-    mid_registrar.mode mid_registrar.insertion_mode permissions.peer_tag_avp pv.varset pv.shvset
-    regex.pcre_caseless regex.pcre_multiline regex.pcre_dotall regex.pcre_extended
-    http_client.connection_timeout http_client.query_result rest_client.curl_timeout
-    auth.password_spec auth.calculate_ha1 auth_db.password_column auth_db.user_column
-    auth_db.domain_column auth_db.load_credentials dialog.send_bye dialplan.attrs_pvar
-    dispatcher.attrs_avp tm.disable_6xx_block drouting.gw_attrs_avp drouting.gw_id_avp
-    uri.use_domain uri_db.use_domain speeddial.use_domain dispatcher.xavp_dst dispatcher.xavp_ctx
-    dispatcher.dst_avp dispatcher.cnt_avp dispatcher.grp_avp max_while_loops auth.use_domain
-    registrar.method_filtering registrar.case_sensitive alias_db.use_domain cfgutils.shvset
-    auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain dialog.ka_timer
-    dialog.ka_interval=0 pike.sampling_time_unit pike.reqs_density_per_unit
+    force_rport usrloc.nat_bflag dialog.dlg_flag dialog.timeout_avp tm.fr_inv_timer_avp
+    tm.fr_timer_avp dispatcher.hash_pvar dispatcher.flags dispatcher.use_default
+    dispatcher.force_dst registrar.append_branches topoh.mask_callid topoh.so topos.so
+    topology_hiding.th_callid_prefix mid_registrar.mode mid_registrar.insertion_mode
+    permissions.peer_tag_avp pv.varset pv.shvset regex.pcre_caseless regex.pcre_multiline
+    regex.pcre_dotall regex.pcre_extended http_client.connection_timeout http_client.query_result
+    rest_client.curl_timeout auth.password_spec auth.calculate_ha1 auth_db.password_column
+    auth_db.user_column auth_db.domain_column auth_db.load_credentials dialog.send_bye
+    dialplan.attrs_pvar dispatcher.attrs_avp tm.disable_6xx_block drouting.gw_attrs_avp
+    drouting.gw_id_avp uri.use_domain uri_db.use_domain speeddial.use_domain dispatcher.xavp_dst
+    dispatcher.xavp_ctx dispatcher.dst_avp dispatcher.cnt_avp dispatcher.grp_avp max_while_loops
+    auth.use_domain registrar.method_filtering registrar.case_sensitive alias_db.use_domain
+    cfgutils.shvset auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
+    dialog.ka_timer dialog.ka_interval=0 pike.sampling_time_unit pike.reqs_density_per_unit
     auth_db.password_column_2
 sipherd does the same | nothing
     dns_use_search_list=1 check_via=0 enable_sctp=0 disable_sctp=1 sip_warning=0 server_signature=0
@@ -219,30 +218,28 @@ sipherd does the same | nothing
 this is the default, which the conversion assumes | nothing
     cfgengine=native cfgengine=default nathelper.nat_addr_mode=1 uac.reg_active=1 phone2tel=1
     http_client.httpredirect=0 tm.unmatched_cancel=0 usrloc.expires_type=0 auth.one_time_nonce=0
-    domain.domain_attrs_table=domain_attrs drouting.force_dns=1
-    registrar.path_use_received=0 tls.tls_disable_compression=1 tls.renegotiation=0
-    usrloc.db_update_as_insert=0 usrloc.handle_lost_tcp=0 permissions.load_backends=65535
-    rtpengine.setid_default=0
+    domain.domain_attrs_table=domain_attrs drouting.force_dns=1 registrar.path_use_received=0
+    tls.tls_disable_compression=1 tls.renegotiation=0 usrloc.db_update_as_insert=0
+    usrloc.handle_lost_tcp=0 permissions.load_backends=65535 rtpengine.setid_default=0
 the routing logic is in a KEMI script, which is not converted | missing safety
     cfgengine
 tunes the old server's processes, memory, caches or database access | nothing
     fork=1 mpath loadpath rundir run_dir workdir wdir disable_core_dump maxbuffer socket_workers
     open_files_limit tcp_children tcp_workers timer_workers async_workers auto_scaling_profile
     tcp_async tcp_poll_method tcp_rd_buf_size tls_max_connections use_dns_cache dns_cache_init
-    pv_buffer_* pkg_mem* shm_* mlock_pages tcp_*wq_max tls.*_wq_max tm.wt_timer
-    tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode=1 sqlops.sqlres
-    permissions.db_mode avpops.buf_size cfgutils.lock_*_size *.*hash_size
-    *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem* *.version_table
-    *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
-    cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
-    tm.reparse_on_dns_failover proto_*.*_max_msg_chunks dialog.db_fetch_rows db_*.auto_reconnect
-    tls_threads_mode db_max_async_connections exit_timeout async.workers dispatcher.ds_timer_mode
-    uac.reg_timer_interval dispatcher.ds_hash_* auto_scaling_cycle rest_client.max_async_transfers
-    rest_client.connect_poll_interval http_client.keep_connections dialog.wait_ack
-    auth.force_stateless_reply tls.tls_force_run tls.ssl_*_buffers tls.session_cache auth.nc_array_*
-    auth.nid_pool_no auth.otn_in_flight_* usrloc.db_timer_clean uac.reg_gc_interval
-    usrloc.restart_persistency=load-from-sql dialog.end_timeout nathelper.natping_p* topos.db_url
-    topos.storage topos_redis.* db_*.timeout
+    pv_buffer_* pkg_mem* shm_* mlock_pages tcp_*wq_max tls.*_wq_max tm.wt_timer tm.delete_timer
+    tm.timer_partitions usrloc.preload domain.db_mode=1 sqlops.sqlres permissions.db_mode
+    avpops.buf_size cfgutils.lock_*_size *.*hash_size *.fetch_rows *.*_procs htable.timer_interval
+    *.enable_stats *.reload_delta mem* *.version_table *.skip_version_check db_*.*_interval
+    db_*.*_queries db_*.*_threshold cachedb_local.cache_table_size cachedb_local.cache_clean_period
+    uac_registrant.timer_interval tm.reparse_on_dns_failover proto_*.*_max_msg_chunks
+    dialog.db_fetch_rows db_*.auto_reconnect tls_threads_mode db_max_async_connections exit_timeout
+    async.workers dispatcher.ds_timer_mode uac.reg_timer_interval dispatcher.ds_hash_*
+    auto_scaling_cycle rest_client.max_async_transfers rest_client.connect_poll_interval
+    http_client.keep_connections dialog.wait_ack auth.force_stateless_reply tls.tls_force_run
+    tls.ssl_*_buffers tls.session_cache auth.nc_array_* auth.nid_pool_no auth.otn_in_flight_*
+    usrloc.db_timer_clean uac.reg_gc_interval usrloc.restart_persistency=load-from-sql
+    dialog.end_timeout nathelper.natping_p* topos.db_url topos.storage topos_redis.* db_*.timeout
 concerns only the old server's log; see [log] | nothing
     debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
     rr.enable_socket_mismatch_warning acc.cdr_facility pike.pike_log_level tls.tls_log tls.tls_debug
@@ -323,8 +320,8 @@ sipherd caches DNS records for their TTL, so it finds a changed address later | 
 sipherd hands out no GRUUs | missing comfort
     registrar.gruu_enabled registrar.disable_gruu
 sipherd has its own rules for this | missing comfort
-    dns_* *_dns_* mhomed auto_aliases tcp_*_timeout sip_warning
-    tm.T?_timer tm.retr_timer? rr.enable_double_rr maxfwd.max_limit nathelper.*ping* *.*probing_*
+    dns_* *_dns_* mhomed auto_aliases tcp_*_timeout sip_warning tm.T?_timer tm.retr_timer?
+    rr.enable_double_rr maxfwd.max_limit nathelper.*ping* *.*probing_*
     nathelper.remove_on_timeout_bflag dispatcher.ds_ping_* dispatcher.ds_inactive_threshold
     dispatcher.options_reply_codes auth.disable_nonce_check rtpengine.rtpengine_*tout
     rtpengine.rtpengine_retr rest_client.connection_timeout tm.auto_inv_100 tm.auto_100trying
