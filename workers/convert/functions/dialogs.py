@@ -271,6 +271,9 @@ def _convert_script_flag_function(scope: TranslationScope, call: Call) -> Python
     if call.name == "resetbflag" and scope.may_have_request_fact(Fact.NEXT_HOP_SET):
         set_script_wide_flag(scope, f"reset {name}")
     scope.write_variable(name, TRUE_LITERAL if call.name.startswith("set") else FALSE_LITERAL)
+    kinds = ("log", "db", "cdr", "log_missed", "db_missed", "failed_transaction")
+    if kind == "flag" and value in (scope.modparam(f"acc.{each}_flag") for each in kinds):
+        return scope.skip_statement("every tracked call gets a CDR, whatever this flag says")
     return scope.skip_statement("no converted statement tests this flag")
 
 
