@@ -43,7 +43,8 @@ def test_action_after_a_result_that_sipherd_never_has_is_reported(tmp_path, main
         ("if (!loose_route()) exit;", True),
         ('if (!is_method("INVITE|ACK|BYE")) exit;', True),
         ("if (has_totag()) exit;", False),
-        ("if (loose_route()) exit;", False),
+        ("if (loose_route()) exit; record_route();", False),
+        ("if (loose_route()) exit;", True),  # without Record-Route, the ACK has no Route
         ('if (is_method("ACK")) exit;', False),
         ('if (!is_method("INVITE")) exit;', False),
     ],

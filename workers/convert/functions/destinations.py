@@ -113,7 +113,7 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
     elif variable.variable_class == "rd":
         _emit_host_change(scope, as_str(code), "request.uri.port")
     elif variable.variable_class == "rp":
-        _emit_uri_change(scope, f"request.change_uri(port={as_int(code).text})", True)
+        _emit_uri_change(scope, f"change_port(request, {as_int(code).text})", True)
     else:
         uri = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
         uri += " or request.uri" * (code.kind in NULLABLE_TYPES)  # null leaves the URI as it is
@@ -151,7 +151,7 @@ def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpressio
     """Translate `rewritehostport("10.0.0.1:5060")`, `sethost()` and `setport()`."""
     if "host" not in call.name:
         port = as_int(translate_argument(scope, call.arguments[0])).text
-        return _emit_uri_change(scope, f"request.change_uri(port={port})", True)
+        return _emit_uri_change(scope, f"change_port(request, {port})", True)
     port = "" if "port" in call.name else "request.uri.port"
     _emit_host_change(scope, translate_argument_to_str(scope, call), port)
     return TRUE_LITERAL

@@ -70,9 +70,10 @@ def lookup(
 
 def set_uri_from_row(request: sipherd.Request, result: sipherd.SqlResult) -> bool:
     """Set the Request-URI from the first row of an SQL result. The row holds either a URI, or a
-    user and a domain. Return False if there is no row.
+    user and a domain. Return False if there is no row, or it has a NULL.
     """
-    uri = "@".join(str(cell(result, 0, index)) for index in range(len(result.first)))
+    cells = [cell(result, 0, index) for index in range(len(result.first))]
+    uri = "" if None in cells else "@".join(map(str, cells))
     if uri:
         request.uri = uri if re.match("sips?:", uri, re.I) else f"sip:{uri}"
     return bool(uri)
@@ -82,6 +83,12 @@ def port_of(uri: Any) -> int:
     """Return the port of a URI, or the default port of its transport."""
     is_tls = re.search(";transport=tls" if IS_KAMAILIO else "^sips:|;transport=tls", str(uri), re.I)
     return int(uri_part(str(uri), "port") or (5061 if is_tls else 5060))
+
+
+def change_port(request: sipherd.Request, port: int) -> None:
+    """Set the Request-URI's port; 0 removes it. A tel URI has no port, and stays as it is."""
+    if request.uri.scheme != "tel":
+        request.change_uri(port=port)
 
 
 def change_host(request: sipherd.Request, text: str, port: int | None = None) -> None:
