@@ -176,3 +176,21 @@ def test_opensips_loads_no_credential_from_a_null_or_empty_column(tmp_path):
         "INSERT INTO people VALUES ('alice', 'secret', NULL, '', 'x')"
     )
     assert "404 Only x" in call(kit, "sip:1@example.com", password="secret")
+
+
+@pytest.mark.parametrize(
+    ("head", "is_tested", "is_reported"),
+    [
+        ("listen=udp:10.0.0.1", True, True),
+        ("", True, True),
+        ("socket=udp:10.0.0.1", True, False),
+        ("listen=udp:10.0.0.1", False, False),
+    ],
+)
+def test_http_error_that_an_old_opensips_rejects_is_reported(
+    tmp_path, head, is_tested, is_reported
+):
+    lookup = 'rest_get("http://10.0.0.2/allowed", "$var(body)")'
+    line = f"if (!{lookup}) exit;" if is_tested else f"{lookup};"
+    files = convert_text(tmp_path, f"{head}\nroute {{ {line} t_relay(); }}")
+    assert ("400 or more" in files.output_text_by_file_name["convert.txt"]) == is_reported

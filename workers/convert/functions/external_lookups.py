@@ -14,6 +14,7 @@ from workers.convert.language.assignments import (
     emit_variable_assignment,
 )
 from workers.convert.language.flow_state import Fact
+from workers.convert.language.outcomes import Outcome, outcome_of_result
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import avp_stack, sql_result_key
 from workers.convert.language.variables import (
@@ -450,6 +451,10 @@ def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpr
     return PythonExpression("lookup_result.status", BOOL_TYPE) if is_legacy else TRUE_LITERAL
 
 
+def _is_read(scope: TranslationScope, variable: str) -> bool:
+    return scope.is_variable_read(resolved_variable_name(scope, parse_variable(variable)))
+
+
 def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate OpenSIPS' `rest_get(url, body, type, status)` and `rest_post()`."""
     arguments = [argument_text(scope, call, at) for at in range(1, 6)]
@@ -460,14 +465,18 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
         return scope.report_unsupported(format_expression(call), "it has no result variable")
     if not scope.can_await or (call.name == "rest_post" and not body):
         return scope.report_unsupported(format_expression(call), "use request.http_post()")
+    is_used = outcome_of_result(scope, call, False) is not Outcome.CONTINUES
+    is_used |= _is_read(scope, result) or bool(scope.script.reads("rc", "retcode", "?"))
+    is_new = any(isinstance(each, Variable) for each in call.arguments)  # unquoted only since 3.0
+    if is_used and not is_new and scope.script.is_before_opensips_3_1() is not False:
+        text = "HTTP status 400 or more succeeds and sets the body, unlike in early OpenSIPS 2"
+        scope.add_report_note(f"{text}: test lookup_result.status", SEVERITY_SECURITY)
     timeout = scope.modparam("rest_client.curl_timeout") or "20"
     _emit_http_request(scope, call, body, content_type, timeout)
     if status:
         emit_variable_assignment(scope, status, PythonExpression("lookup_result.status", INT_TYPE))
     outputs = {result: PythonExpression("decode(lookup_result.body).strip()", STR_TYPE)}
-    if result_type and scope.is_variable_read(
-        resolved_variable_name(scope, parse_variable(result_type))
-    ):
+    if result_type and _is_read(scope, result_type):
         outputs[result_type] = scope.report_unsupported(result_type, "a result has no content type")
     is_connected = 'lookup_result.failure != "no connection"'  # a timeout gives an empty body
     emit_conditional_assignments(scope, PythonExpression(is_connected), outputs)
