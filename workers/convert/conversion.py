@@ -149,6 +149,20 @@ def _list_problems_without_script_line(settings: SettingsBuilder, policy: str) -
     return gaps
 
 
+def _list_preprocessor_remarks(preprocessor: Preprocessor, script: Path) -> list[str]:
+    """Return report notes on how the script was read."""
+    remarks = [NOTE_SERVER_GUESSED] * preprocessor.is_server_guessed
+    if preprocessor.is_m4_expanded:
+        remarks.append(f"{script.name} was preprocessed with m4.")
+    if names := unmet_ifdef_conditions(preprocessor.notes):
+        reasons = ", ".join(
+            f"{text} until later" if text.split()[0] in preprocessor.defines else text
+            for text in names
+        )
+        remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
+    return remarks
+
+
 def convert_script(
     script: Path, defines: dict[str, str], interfaces: Mapping[str, list[str]] | None = None
 ) -> ConversionResult:
@@ -208,16 +222,7 @@ def _convert(
         remarks.append(NOTE_MAXIMUM_CALL_DURATION)
     line_reports = _collect_line_reports(preprocessor, report, source)
     gaps = _list_problems_without_script_line(settings, policy)
-    remarks += gaps
-    remarks += [NOTE_SERVER_GUESSED] * preprocessor.is_server_guessed
-    if preprocessor.is_m4_expanded:
-        remarks.append(f"{script.name} was preprocessed with m4.")
-    if names := unmet_ifdef_conditions(preprocessor.notes):
-        reasons = ", ".join(
-            f"{text} until later" if text.split()[0] in preprocessor.defines else text
-            for text in names
-        )
-        remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
+    remarks += gaps + _list_preprocessor_remarks(preprocessor, script)
     summary = summarize_verdicts(line_reports, bool(gaps))
     files = {
         "sipherd.toml": settings.render_toml(title),

@@ -288,6 +288,7 @@ def test_user_without_a_hash_cannot_authenticate(tmp_path):
 @pytest.mark.parametrize(
     ("frame", "statement", "explanation"),
     [
+        (KAMAILIO, r"""if ($rU =~ "(#)|(\')") exit;""", "not a quote"),
         (KAMAILIO, "if ($rm) t_relay();", "internal number"),
         (OPENSIPS, "async(sleep(1), next, 5); } route[next] { exit;", "timeout of async()"),
         (KAMAILIO, "$var(a) = $nosuch;", "unknown variable"),

@@ -33,6 +33,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.runtime.values import python_regex
 from workers.convert.script.grammar import Expression
+from workers.convert.tables.mappings import SEVERITY_MINOR
 
 
 def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpression:
@@ -94,6 +95,9 @@ def translate_pattern(
         return PythonExpression(f"python_regex({as_str(pattern).text}{option})", STR_TYPE)
     if re.search(r"(?<!\\)(?:\\\\)*\\d", source):
         scope.add_report_note(f"{source}: \\d is the letter d, as in the original, not a digit")
+    if anchor := re.search(r"(?<!\\)(?:\\\\)*(\\['`])", source):
+        why = "matches an end of the text, as in the original, not a quote"
+        scope.add_report_note(f"{source}: {anchor[1]} {why}", SEVERITY_MINOR)
     if re.search(r"\{[\d,]+\}[+?]", source):
         scope.add_report_note(f"{source}: Python reads + or ? after {{}} differently: add a group")
     return validated_regex_literal(scope, python_regex(source, by_line))

@@ -465,6 +465,7 @@ def python_regex(pattern: str, by_line: bool = False) -> str:
     classes = {"digit": "0-9", "alpha": "A-Za-z", "alnum": "A-Za-z0-9", "upper": "A-Z"}
     classes |= {"lower": "a-z", "xdigit": "0-9A-Fa-f", "space": r"\s", "blank": r" \t"}
     classes |= {"print": " -~", "graph": "!-~", "punct": r"!-/:-@\[-`{-~", "cntrl": r"\0-\x1f\x7f"}
+    gnu_anchors = {r"\<": r"\b(?=\w)", r"\>": r"\b(?<=\w)", r"\`": r"\A", r"\'": r"\Z"}
     converted = ""
     for token in re.findall(r"(?s)\[\^?\]?(?:\[:\w+:\]|[^\]])*\]|\\.|[*+?]{2,}|.", pattern):
         if token[0] == "[" and token[1:]:  # a backslash is an ordinary character here
@@ -473,8 +474,8 @@ def python_regex(pattern: str, by_line: bool = False) -> str:
             if by_line and members[0] == "^":
                 members = r"^\n" + "\\" * (members[1] in "]-") + members[1:]
             converted += "[" + members
-        elif token in (r"\<", r"\>"):
-            converted += r"\b"
+        elif token in gnu_anchors:
+            converted += gnu_anchors[token]
         elif re.fullmatch(r"\\[^\WwWsSbB1-9]", token):  # \d is the letter d
             converted += token[1]
         elif token[0] in "*+?":  # there are no lazy or possessive quantifiers
