@@ -179,7 +179,8 @@ def test_a_list_is_read_once(context, tables):
 
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
 def test_missing_table_keeps_previous_list(context, tables, known, generation):
-    lists = DatabaseTableCacheLoader(context, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
+    worker = SimpleNamespace(now=5.0, features={})
+    lists = DatabaseTableCacheLoader(context, tables, worker, None)  # type: ignore[arg-type]
     page, index = tables.locate_shared_table_copy(ADDRESS_CACHED_TABLE_ID)
     for _ in range(known):
         page.publish_rows(index, [])
