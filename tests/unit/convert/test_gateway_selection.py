@@ -254,3 +254,16 @@ def test_gateway_that_replaces_a_failed_contact_counts_the_call(tmp_path):
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2")
     sent = [kit.answer(kit.request("INVITE", "sip:bob@127.0.0.1")[-1], 486)[-1] for _ in range(2)]
     assert [each.line for each in sent] == ["INVITE sip:bob@192.0.2.7", "480 Full"]
+
+
+@pytest.mark.parametrize("arguments", ["", "2"])
+def test_gateway_with_port_1_may_send_from_any_port(tmp_path, arguments):
+    members = {"a": {"uri": "sip:192.0.2.7:1"}, "b": {"uri": "sip:192.0.2.8"}}
+    text = ROUTE.format(f"if (is_from_gw({arguments})) send_reply(486); else send_reply(403);")
+    kit = converted_kit(tmp_path, text, gateways={"dr_gateways": {"members": members}})
+    kit.database.script(
+        "CREATE TABLE dr_gateways (address, type);"
+        "INSERT INTO dr_gateways VALUES ('192.0.2.7:1', 2), ('192.0.2.8', 2)"
+    )
+    assert "486" in call(kit, "sip:1@127.0.0.1", source="192.0.2.7:5070")
+    assert "403" in call(kit, "sip:1@127.0.0.1", source="192.0.2.8:5070")

@@ -311,6 +311,9 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
         arguments.append(as_int(translate_format_string(scope, group)).text)
         code = f"(await is_gateway_of_type(request, {', '.join(arguments)}))"
         return PythonExpression(code, BOOL_TYPE)
+    if module == "drouting" and not scope.is_kamailio:
+        code = f"find_drouting_gateway(request, {', '.join(arguments)}) is not None"
+        return PythonExpression(code, BOOL_TYPE, COMPARISON_PRECEDENCE)
     if group not in ("", "-1"):
         arguments.append(_gateway_set_name(scope, module, translate_format_string(scope, group)))
     elif module == "dispatcher" and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in scope.constants:

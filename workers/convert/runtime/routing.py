@@ -463,19 +463,25 @@ def use_next_gateway(request: sipherd.Request, keeps_params: bool = True) -> boo
     return True
 
 
+def find_drouting_gateway(request: sipherd.Request, host: str, port: int) -> sipherd.Gateway | None:
+    """Implement `is_from_gw()`. In OpenSIPS, a gateway with port 1 matches any port."""
+    gateway = request.find_gateway(host, port, "dr_gateways")
+    return gateway or (None if IS_KAMAILIO else request.find_gateway(host, 1, "dr_gateways"))
+
+
 async def is_gateway_of_type(
     request: sipherd.Request, host: str, port: int, gateway_type: int
 ) -> bool:
     """Implement `is_from_gw(type)`: True if a gateway at this address has this `type` in the table
     `dr_gateways`. Port 0 matches any port. Only a gateway's request costs an SQL query.
     """
-    if not (gateway := request.find_gateway(host, port, "dr_gateways")):
+    if not (gateway := find_drouting_gateway(request, host, port)):
         return False
     statement = "SELECT address FROM dr_gateways WHERE type = :type AND address LIKE :host"
     query = request.sql_query(statement, type=gateway_type, host=f"%{gateway.uri.host}%")
     for row in checked(request, await query).rows:  # several gateways may share the address
         uri = sipherd.Uri(re.sub("^(?!sips?:)", "sip:", row["address"]))
-        if uri.host == gateway.uri.host and (not port or port_of(uri) == port_of(gateway.uri)):
+        if uri.host == gateway.uri.host and (not port or port_of(uri) in (1, port)):
             return True
     return False
 
