@@ -78,7 +78,7 @@ _MODES_NOT_REPORTED_IF_CONSTANT: Final = frozenset(
 )
 # Functions whose failure is in tables/differences, if the script only responds.
 _CALL_WITH_DOCUMENTED_FAILURE_PATTERN: Final = re.compile(
-    r"\b(?:t_relay\w*|forward|sanity_check|sipmsg_validate)\("
+    r"\b(?:t_relay\w*|forward|t_newtran|sanity_check|sipmsg_validate)\("
 )
 _FLAG_ASSIGNMENT_PATTERN: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = True')
 _UNSUPPORTED_CALL_PATTERN: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
