@@ -398,3 +398,16 @@ def test_address_and_domain_tables_are_required(tmp_path):
     text = 'loadmodule "domain.so"\nroute { if (check_source_address(2)) exit; t_relay(); }'
     settings, _ = convert_settings(tmp_path, text)
     assert settings["storage"]["required_tables"] == ["address", "domain"]
+
+
+@pytest.mark.parametrize(
+    ("head", "text"),
+    [
+        ("listen=eth9\nadvertised_address=127.0.0.1", "add it if you change [listen]"),
+        (modparam("acc.log_extra", "user=$fU"), "no value for [dialog] cdr_variables"),
+        (modparam("http_client.connection_timeout", 2), "if a converted statement uses it"),
+        ("auto_aliases=yes\nauto_aliases=no", "a later line overrides it"),
+    ],
+)
+def test_report_does_not_promise_a_setting_that_is_absent(tmp_path, head, text):
+    assert text in convert_text(tmp_path, head + MAIN).output_text_by_file_name["convert.txt"]

@@ -40,6 +40,9 @@ from workers.convert.tables.settings import (
 from workers.settings.sections import Config
 
 TomlValue = str | int | float | bool | list[str]
+_PLACE_OF_POLICY_PARAMETER = (
+    "routing.py, if a converted statement uses it: apply it yourself to those that you rewrite"
+)
 
 
 class SettingValue(NamedTuple):
@@ -82,6 +85,7 @@ class SettingsBuilder:
         )
         self.current_script_setting = GlobalSetting("", [], 0, 0)
         self.current_toml_setting_name: str = ""  # what it becomes, such as "[nat] ping"
+        self._carried_over: list[tuple[GlobalSetting, str, str]] = []  # line, section, key
         self.listeners: list[str] = []  # as the script has them
         self.referenced_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
@@ -229,13 +233,29 @@ class SettingsBuilder:
             self.report_setting_has_no_effect(f"matters only to scripts with {words}")
         elif mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
             self.report_setting_has_no_effect("no route sets this flag")
+        elif mode == "missing" and {value, self.script_setting_values.get(name)} == {"0", "1"}:
+            self.report_setting_has_no_effect("a later line overrides it")
         elif mode == "missing":
             self.report_setting_needs_review(f"{name}: {text}", row.severity)
         else:
-            place = text if mode == "policy" else f"sipherd.toml, {text}"
+            place = _PLACE_OF_POLICY_PARAMETER if mode == "policy" else f"sipherd.toml, {text}"
             self._report_setting_conversion_result(VERDICT_CONVERTED, place)
             self.current_toml_setting_name = text
+            verdict_count = len(self.report.verdicts_with_line_ranges)
             SETTING_CONVERTER_BY_CONVERSION_KIND[mode](self, name, value)
+            target = re.fullmatch(r"\[(?!listen)(\w+)\] (\w+)(?: = .*)?", text)
+            if target and verdict_count == len(self.report.verdicts_with_line_ranges):
+                self._carried_over.append((self.current_script_setting, target[1], target[2]))
+
+    def report_absent_settings(self) -> None:
+        """Correct the verdict of each line that was carried over to a setting which the finished
+        sipherd.toml lacks.
+        """
+        self._reason_against_review = ""
+        for line, section, key in self._carried_over:
+            if self.get_setting(section, key) in (None, []):
+                self.current_script_setting = line
+                self.report_setting_has_no_effect(f"it gives no value for [{section}] {key}")
 
     def _is_flag_set(self, flag: str) -> bool:
         arguments = (call.constant() for call in self.script.calls("setflag"))

@@ -260,3 +260,10 @@ def check_advertised_address(builder: SettingsBuilder, name: str, value: str) ->
         builder.report_setting_needs_review(f"replace {value} with an IP address")
         if not builder.is_kamailio and _DOMAIN_PATTERN.fullmatch(value.lower()):  # it is `myself`
             builder.append_to_list_setting("node", "domains", value.lower())
+    elif value == builder.script_setting_values[name] and not any(
+        listener.partition("=")[2].lstrip("[").startswith(value.strip("[]"))
+        for transport in TRANSPORTS
+        for listener in builder.get_list_setting("listen", transport)
+    ):
+        text = f"no listener needs to advertise {value}: add it if you change [listen]"
+        builder.report_setting_needs_review(text, SEVERITY_MINOR)

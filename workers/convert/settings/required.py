@@ -85,6 +85,7 @@ def add_required_settings(
         other_key = "profiles_no_value" if value else "profiles"
         if name not in builder.get_list_setting("dialog", other_key):
             builder.append_to_list_setting("dialog", key, name)
+    builder.report_absent_settings()
     return _disable_storage_in_kamailio_tables(builder) if builder.is_kamailio else []
 
 

@@ -240,6 +240,7 @@ tunes the old server's processes, memory, caches or database access | nothing
     tls.ssl_*_buffers tls.session_cache auth.nc_array_* auth.nid_pool_no auth.otn_in_flight_*
     usrloc.db_timer_clean uac.reg_gc_interval usrloc.restart_persistency=load-from-sql
     dialog.end_timeout nathelper.natping_p* topos.db_url topos.storage topos_redis.* db_*.timeout
+    db_*.retries
 concerns only the old server's log; see [log] | nothing
     debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
     rr.enable_socket_mismatch_warning acc.cdr_facility pike.pike_log_level tls.tls_log tls.tls_debug
