@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from functools import partial
 
+from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.dns_cache import TEMPORARY_DNS_FAILURES
 from proxy.core.next_hop.locate import NextHop, NextHopResult, hop_address_if_ip_literal, next_hop
@@ -58,11 +59,14 @@ class GatewayAddresses:
         for members in gateways.sets.values():
             for gateway in members.members:
                 try:
-                    hop = next_hop(parse_uri(gateway.uri), self._worker.server_identity.transports)
+                    # A gateway may send over UDP although its URI names a transport that we lack.
+                    hop = next_hop(parse_uri(gateway.uri), TRANSPORT_NAMES)
                 except (BadMessage, NextHopUnreachable):
                     continue
                 address = hop_address_if_ip_literal(hop)
                 if address is None:
+                    if hop.transport not in (b"", *self._worker.server_identity.transports):
+                        continue
                     self._lookup_queue.append((self._worker.now, gateway, hop))
                     addresses = old_addresses.get(gateway.name, ())
                 else:

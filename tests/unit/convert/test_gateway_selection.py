@@ -267,3 +267,11 @@ def test_gateway_with_port_1_may_send_from_any_port(tmp_path, arguments):
     )
     assert "486" in call(kit, "sip:1@127.0.0.1", source="192.0.2.7:5070")
     assert "403" in call(kit, "sip:1@127.0.0.1", source="192.0.2.8:5070")
+
+
+@pytest.mark.parametrize("uri", ["sip:192.0.2.7;transport=tcp", "sips:192.0.2.7"])
+def test_gateway_is_a_source_without_a_listener_for_its_transport(tmp_path, uri):
+    text = ROUTE.format('if (ds_is_in_list("$si", "", 1)) send_reply(486); else send_reply(403);')
+    kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": {"members": {"a": {"uri": uri}}}})
+    assert "486" in call(kit, "sip:1@127.0.0.1", source="192.0.2.7:5060")
+    assert "403" in call(kit, "sip:1@127.0.0.1", source="192.0.2.8:5060")
