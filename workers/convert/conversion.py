@@ -247,8 +247,8 @@ NOTE_SERVER_GUESSED: Final = (
 )
 
 NOTE_MAXIMUM_CALL_DURATION: Final = (
-    "Changed: a call ends with BYEs after [dialog] default_timeout, by default 12 hours. The"
-    " original left it up."
+    "Changed: a call ends with BYEs after [dialog] default_timeout (12 hours unless set)."
+    " The original left it up."
 )
 _SCRIPT_SENDS_TIMEOUT_BYE_MARKER: Final = "the script ends calls at their timeout"
 

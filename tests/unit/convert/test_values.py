@@ -157,6 +157,13 @@ def test_summary_says_that_a_name_is_defined_after_its_test(tmp_path):
     assert "LATE is not defined until later" in convert_text(tmp_path, script).general_notes[-1]
 
 
+def test_known_differences_do_not_cite_skipped_lines(tmp_path):
+    script = KAMAILIO % ("", "#!ifdef OFF\n$var(a) = $env(A);\n#!endif\nexit;")
+    assert (
+        "environment" not in convert_text(tmp_path, script).output_text_by_file_name["convert.txt"]
+    )
+
+
 def test_sql_values_are_bound(tmp_path):
     script = """
         $var(n) = 2;
@@ -289,6 +296,7 @@ def test_user_without_a_hash_cannot_authenticate(tmp_path):
     ("frame", "statement", "explanation"),
     [
         (KAMAILIO, r"""if ($rU =~ "(#)|(\')") exit;""", "not a quote"),
+        (OPENSIPS, "$var(a) = $(rb{s.index,$rU,$sp});", "unsupported transformation"),
         (KAMAILIO, "if ($rm) t_relay();", "internal number"),
         (OPENSIPS, "async(sleep(1), next, 5); } route[next] { exit;", "timeout of async()"),
         (KAMAILIO, "$var(a) = $nosuch;", "unknown variable"),

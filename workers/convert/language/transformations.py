@@ -235,6 +235,8 @@ def _translate_arguments(
                 r"\\(.)", lambda match: _BACKSLASH_ESCAPES.get(match[1], match[1]), plain
             )
         if re.match(r"\$[\w(]", plain):
+            if len([*split_format_string(plain.strip())]) > 1:  # a further argument follows
+                return None
             value = translate_variable(scope, plain.strip())
             text = (as_int if letter == "i" else as_str)(value).as_parenthesized_operand(
                 ATOM_PRECEDENCE

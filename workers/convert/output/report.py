@@ -141,7 +141,7 @@ def _format_known_differences(lines: list[SourceLine]) -> list[str]:
     for row, line in enumerate(lines):
         text = line.text.lstrip().removeprefix("#!")  # a directive is not a comment
         code = strip_comments(text).replace("$(", "$")
-        for name in re.findall(r"\$?\w[\w.]*", code):
+        for name in re.findall(r"\$\w[\w.]*|\w[\w.]*(?:-[a-z][\w-]*)?", code):
             rows_by_name.setdefault(name, []).append(row)
     out = []
     for names, old, new in chain(*load_differences().values()):
@@ -176,7 +176,8 @@ def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: 
         out += ["", f"For you to decide: {SEVERITY_HEADINGS[severity]}", ""] if found else []
         for line, entry in found:
             out += [f"  {line.location}  {entry.explanation}", f"      {line.text.strip()}"]
-    out += _format_known_differences([item.source_line for item in line_reports])
+    active = [line for line, entry in line_reports if not entry.explanation.startswith("skipped: ")]
+    out += _format_known_differences(active)
     by_reason: dict[str, list[str]] = {}
     for line, entry in line_reports:
         if entry.verdict == VERDICT_NOTHING_TO_DO and line.text.strip():
