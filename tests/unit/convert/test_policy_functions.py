@@ -73,7 +73,7 @@ def test_every_function_has_one_row_and_every_handler_is_used():
     assert sorted(listed) == sorted(CONVERSION_BY_FUNCTION_NAME)
     assert not CONVERSION_BY_FUNCTION_NAME.keys() & VALUE_FUNCTION_TRANSLATORS.keys()
     modes = {row.conversion_mode for row in CONVERSION_BY_FUNCTION_NAME.values()}
-    assert modes == {*CALL_TRANSLATORS_BY_MODE, "done", "remark", "missing", "bool", "act"}
+    assert modes == {*CALL_TRANSLATORS_BY_MODE, "done", "remark", "missing", "bool"}
 
 
 def test_every_function_reports_an_argument_that_its_row_does_not_list(tmp_path):

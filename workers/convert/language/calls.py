@@ -97,7 +97,4 @@ def _translate_by_function_table_row(
         return PythonExpression(
             text, BOOL_TYPE, COMPARISON_PRECEDENCE if " " in text else ATOM_PRECEDENCE
         )
-    if mode == "act":
-        scope.emit_line(text)
-        return TRUE_LITERAL
     return CALL_TRANSLATORS_BY_MODE[mode](scope, call)

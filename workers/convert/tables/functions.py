@@ -8,7 +8,7 @@ Each row gives sipherd's equivalent (or why none is needed) and one of these con
 
 `missing SEVERITY`: The call is reported, and a request that reaches it is rejected.
 
-`bool`, `act`: The equivalent is Python code, emitted as a condition (`bool`) or statement (`act`).
+`bool`: The equivalent is Python code, which is emitted as a condition.
 
 Any other mode is the name of the handler that generates the code (see language/calls.py).
 
