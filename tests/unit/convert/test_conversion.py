@@ -84,7 +84,7 @@ REPORTED = [
     ("route { route(T);", "routing.py, route[]"),
     ("setflag(1);", "no converted statement tests this flag"),
     ('if (is_method("INFO")) t_newtran();', "sipherd creates and ends transactions by itself"),
-    ("if (t_newtran()) strip(1); else", "this condition is always true in sipherd"),
+    ("if (t_release()) strip(1); else", "this condition is always true in sipherd"),
     ('sl_send_reply("500", "B");', "sipherd creates and ends transactions by itself"),
     ("switch ($rU) {", "routing.py, route[]"),
     ('case "1": t_relay(); exit;', "routing.py, route[]"),
