@@ -99,6 +99,8 @@ def test_rtpengine_flags_apply_in_order(flags, options):
         ('$var(f) = "RTP/AVP"; cache_fetch("local", "flags", $var(f));', "$var(f)"),
         ('$var(a) = "x"; $var(b) = $var(a); $var(f) = $var(b);', "$var(a)"),
         ("$var(f) = $hdr(X-Flags);", "$hdr(X-Flags)"),
+        ('setflag("A"); if ($sp && isflagset("B")) $var(f) = "a";', ""),
+        ('setflag("A"); if ($sp && isflagset("A")) $var(f) = "a";', "a"),
     ],
 )
 def test_every_value_of_computed_flags_is_checked(tmp_path, main, reported):
@@ -229,3 +231,12 @@ def test_fixed_contact_still_works_if_the_call_is_record_routed(tmp_path, tracki
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:1@10.0.0.7:5070>"})[-1]
     assert answer.header("Contact") == "<sip:1@192.0.2.7:5060>"
     assert [sent.destination for sent in kit.follow_up(answer, "BYE")] == ["192.0.2.7:5060"]
+
+
+def test_flags_for_releasing_the_relay_are_not_reported(tmp_path):
+    text = f"""{RELAY}route {{
+        if (is_method("BYE")) rtpengine_manage("delete");
+        if (loose_route()) {{ t_relay(); exit; }}
+        record_route(); rtpengine_manage(); t_relay();
+    }}"""
+    assert "rtpengine flags" not in "\n".join(list_decisions(convert_text(tmp_path, text)))

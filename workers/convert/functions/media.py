@@ -38,6 +38,7 @@ from workers.convert.language.variables import (
 from workers.convert.output.code import (
     ATOM_PRECEDENCE,
     BOOL_TYPE,
+    COMPARISON_PRECEDENCE,
     TRUE_LITERAL,
     PythonExpression,
     as_int,
@@ -196,13 +197,16 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `rtpengine_manage()` and similar into `anchor_media()`, which is needed only for a
     call's first SDP offer.
     """
-    is_end = scope.routing_phase == ROUTING_PHASE_FAILURE and call.name.endswith("manage")
+    is_end = call.name.endswith("manage") and (
+        scope.routing_phase == ROUTING_PHASE_FAILURE
+        or scope.flow_state.possible_sip_methods <= {"BYE", "CANCEL"}
+    )
     is_first_offer = (
         scope.flow_state.is_reachable_by_initial_invite
         and scope.routing_phase != ROUTING_PHASE_REPLY
         and "answer" not in call.name
     )
-    flags = argument_text(scope, call) if "engine_" in call.name else ""
+    flags = argument_text(scope, call) if "engine_" in call.name and not is_end else ""
     is_recording = "recording" in call.name
     choices = [{"record": True}] if is_recording else possible_relay_options(scope, flags)
     is_beyond_transport = any(
@@ -333,8 +337,11 @@ def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
     warn_if_change_affects_all_branches(scope, "body")
     method = "keep_codecs" if "keep" in call.name else "remove_codecs"
     code = PythonExpression(f'{sdp}.{method}(*{value}.replace(",", " ").split())', BOOL_TYPE)
-    is_tested = call is not scope.current_call_if_result_unused
-    return logical_and(PythonExpression(f"bool({sdp})", BOOL_TYPE), code) if is_tested else code
+    if call is scope.current_call_if_result_unused:
+        return code
+    is_offered = f"{value}.upper() in {sdp}.codecs"  # OpenSIPS is false if it deletes nothing
+    test = is_offered if call.name == "codec_delete" else f"bool({sdp})"
+    return logical_and(PythonExpression(test, BOOL_TYPE, COMPARISON_PRECEDENCE), code)
 
 
 CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {

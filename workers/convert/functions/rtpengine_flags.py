@@ -13,7 +13,8 @@ from typing import Any, Final
 from workers.convert.language.idioms import called_functions
 from workers.convert.language.scope import TranslationScope
 from workers.convert.runtime.messages import split_rtpengine_flags
-from workers.convert.script.grammar import IfStatement, Statement
+from workers.convert.script.grammar import BinaryOperation, Call, Expression, IfStatement, Statement
+from workers.convert.script.index import ScriptIndex, expression_text
 from workers.convert.script.variable_syntax import parse_variable, split_format_string
 
 # Flags for what sipherd or rtpengine does anyway, or what tables/differences lists.
@@ -117,7 +118,8 @@ def _possible_values(
                 values = _possible_texts(scope, texts[id(current)], current, known | {key: values})
                 anywhere.update(values)
             elif isinstance(current, IfStatement):
-                bodies = current.then_body, current.else_body
+                bodies = [current.else_body]
+                bodies += [current.then_body] * _may_be_true(scope.script, current.test)
                 values = set().union(*(follow(body, values, from_routes) for body in bodies))
             cases = [body for _, body in getattr(current, "cases", ())]
             for body in (getattr(current, "body", []), *cases):
@@ -131,3 +133,14 @@ def _possible_values(
         for route in routes:
             follow(route.body, from_routes, from_routes)
     return (found or anywhere) | outputs
+
+
+def _may_be_true(script: ScriptIndex, condition: Expression) -> bool:
+    """Return False if a condition requires a flag that the script never sets."""
+    if isinstance(condition, BinaryOperation) and condition.operator == "&&":
+        return _may_be_true(script, condition.left) and _may_be_true(script, condition.right)
+    if isinstance(condition, Call) and condition.name == "isflagset" and condition.arguments:
+        flags = {call.constant() for call in script.calls("setflag")}
+        name = expression_text(condition.arguments[0], script.defines)
+        return bool(flags & {name, None} or "$" in name or script.assignments("mf", "mF"))
+    return True
