@@ -8,6 +8,7 @@ from functools import reduce
 from typing import Final
 
 from workers.convert.functions.messages import (
+    build_arguments_not_null_test,
     build_initial_invite_condition,
     build_out_of_dialog_condition,
     set_script_wide_flag,
@@ -474,9 +475,8 @@ def _convert_dialog_profile_function(scope: TranslationScope, call: Call) -> Pyt
     is_pending = not scope.may_have_request_fact(_STATE_AFTER_DLG_MANAGE)
     scope.add_request_facts(Fact.DIALOG_TRACKED, *[_STATE_PROFILE_SET_BEFORE_DIALOG] * is_pending)
     is_call = logical_or(build_initial_invite_condition(scope), _HAS_DIALOG_EXPRESSION)
-    return _build_conditional_function_call(
-        scope, is_call, f"request.join_profile({arguments})", call
-    )
+    test = logical_and(is_call, build_arguments_not_null_test(scope, call))
+    return _build_conditional_function_call(scope, test, f"request.join_profile({arguments})", call)
 
 
 # -- accounting -----------------------------------------------------------------------------------

@@ -41,6 +41,7 @@ from workers.convert.output.code import (
     as_int,
     as_str,
     logical_and,
+    logical_or,
     negate_expression,
     quote_python_string,
     regex_literal,
@@ -49,7 +50,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.runtime.messages import display_name
 from workers.convert.runtime.values import python_regex
-from workers.convert.script.grammar import OMITTED_ARGUMENT, Call
+from workers.convert.script.grammar import OMITTED_ARGUMENT, BinaryOperation, Call, Variable
 from workers.convert.script.index import ScriptIndex
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
@@ -321,7 +322,8 @@ def _build_python_for_display_name(code: PythonExpression) -> str:
 def _convert_uac_replace_from_or_to(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `uac_replace_from(name, uri)` and `uac_replace_to(name, uri)`. An empty name
     removes the display name; an empty URI leaves the URI unchanged. In the request route, later
-    calls of the function have no effect once one has changed the URI.
+    calls of the function have no effect once one has changed the URI. OpenSIPS skips the call if
+    an unquoted variable is NULL.
     """
     arguments, last, header = [], len(call.arguments) - 1, call.name.rpartition("_")[2]
     if last and call.arguments[0] is not OMITTED_ARGUMENT:
@@ -335,11 +337,27 @@ def _convert_uac_replace_from_or_to(scope: TranslationScope, call: Call) -> Pyth
     is_first, is_once_only = TRUE_LITERAL, scope.routing_phase == ROUTING_PHASE_REQUEST
     if is_once_only and scope.may_have_request_fact(call.name):
         is_first = negate_expression(scope.read_variable(call.name))
-    _emit_from_to_change(scope, header, arguments, is_first)
+    has_values = build_arguments_not_null_test(scope, call)
+    _emit_from_to_change(scope, header, arguments, logical_and(is_first, has_values))
+    if is_once_only and scope.may_have_request_fact(f"{call.name} without URI"):
+        scope.add_report_note("OpenSIPS 3.6 ignores this call after one for the display name")
     if is_once_only and uri:
-        scope.write_variable(call.name, TRUE_LITERAL)
+        is_done = logical_or(has_values, negate_expression(is_first))
+        scope.write_variable(call.name, TRUE_LITERAL if has_values == TRUE_LITERAL else is_done)
         scope.add_request_facts(call.name)
-    return TRUE_LITERAL
+    elif is_once_only and not (scope.is_kamailio or scope.script.is_before_opensips_3_1()):
+        scope.add_request_facts(f"{call.name} without URI")
+    return has_values
+
+
+def build_arguments_not_null_test(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Return the test that no unquoted variable among an OpenSIPS function's arguments is NULL."""
+    test = TRUE_LITERAL
+    for argument in call.arguments:
+        if isinstance(argument, Variable) and not scope.is_kamailio:
+            is_set = BinaryOperation("!=", argument, Variable("$null"))
+            test = logical_and(test, scope.translate_as_condition(is_set))
+    return test
 
 
 def _convert_from_or_to_header_assignment(
