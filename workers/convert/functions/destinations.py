@@ -23,11 +23,7 @@ from workers.convert.language.scope import (
 )
 from workers.convert.language.transformations import build_substitution
 from workers.convert.language.variable_reads import MSG_APPLY_CHANGES_USED_MARKER
-from workers.convert.language.variables import (
-    ParsedVariable,
-    translate_format_string,
-    translate_variable,
-)
+from workers.convert.language.variables import translate_format_string, translate_variable
 from workers.convert.output.code import (
     ADDITION_PRECEDENCE,
     ATOM_PRECEDENCE,
@@ -51,6 +47,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import Call, format_expression
+from workers.convert.script.variable_syntax import ParsedVariable
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 

@@ -35,7 +35,6 @@ from workers.convert.language.scope import (
     TranslationScope,
 )
 from workers.convert.language.variables import (
-    ParsedVariable,
     python_flag_name,
     translate_interpolated_string,
     translate_variable,
@@ -66,7 +65,7 @@ from workers.convert.script.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.script.variable_syntax import parse_variable
+from workers.convert.script.variable_syntax import ParsedVariable, parse_variable
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
     SEVERITY_RECORD_KEEPING,

@@ -20,11 +20,9 @@ from workers.convert.language.script_variables import avp_stack, sql_result_key
 from workers.convert.language.variables import (
     NULL_AS_EMPTY_TRANSFORMATION,
     SCRIPT_VARIABLE_CLASSES,
-    parse_variable,
     resolved_variable_name,
     script_constant_value,
     script_variable_name,
-    split_format_string,
     translate_format_string,
     translate_interpolated_string,
     translate_variable,
@@ -53,6 +51,7 @@ from workers.convert.script.grammar import (
     Variable,
     format_expression,
 )
+from workers.convert.script.variable_syntax import parse_variable, split_format_string
 from workers.convert.tables.mappings import SEVERITY_RECORD_KEEPING, SEVERITY_SECURITY
 
 MAX_HTTP_RESPONSE_BYTES: Final = 65_536  # the limit of [lookups] answer_bytes

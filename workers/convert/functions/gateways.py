@@ -24,11 +24,7 @@ from workers.convert.language.scope import (
     SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
     TranslationScope,
 )
-from workers.convert.language.variables import (
-    parse_variable,
-    resolved_variable_name,
-    translate_format_string,
-)
+from workers.convert.language.variables import resolved_variable_name, translate_format_string
 from workers.convert.output.code import (
     ADDITION_PRECEDENCE,
     BOOL_TYPE,
@@ -45,6 +41,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import Call, format_expression
+from workers.convert.script.variable_syntax import parse_variable
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 

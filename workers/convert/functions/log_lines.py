@@ -6,11 +6,7 @@ from typing import Final
 
 from workers.convert.language.arguments import literal_text
 from workers.convert.language.scope import TranslationScope
-from workers.convert.language.variables import (
-    join_format_parts,
-    split_format_string,
-    translate_format_part,
-)
+from workers.convert.language.variables import join_format_parts, translate_format_part
 from workers.convert.output.code import (
     TRUE_LITERAL,
     PythonExpression,
@@ -19,6 +15,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.output.report import VERDICT_NEEDS_DECISION
 from workers.convert.script.grammar import Call, Variable
+from workers.convert.script.variable_syntax import split_format_string
 from workers.convert.tables.mappings import SEVERITY_MINOR
 
 LEVEL_BY_FUNCTION: Final = {

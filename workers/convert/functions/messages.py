@@ -27,7 +27,7 @@ from workers.convert.language.scope import (
 )
 from workers.convert.language.transformations import build_substitution
 from workers.convert.language.variable_reads import python_for_received_message
-from workers.convert.language.variables import ParsedVariable, translate_interpolated_string
+from workers.convert.language.variables import translate_interpolated_string
 from workers.convert.output.code import (
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
@@ -52,6 +52,7 @@ from workers.convert.runtime.messages import display_name
 from workers.convert.runtime.values import python_regex
 from workers.convert.script.grammar import OMITTED_ARGUMENT, BinaryOperation, Call, Variable
 from workers.convert.script.index import ScriptIndex
+from workers.convert.script.variable_syntax import ParsedVariable
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
     SEVERITY_SECURITY,

@@ -13,7 +13,6 @@ from workers.convert.functions.external_lookups import (
 from workers.convert.language.arguments import argument_text, translate_argument_to_str
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.variables import (
-    parse_variable,
     resolved_variable_name,
     translate_format_string,
     translate_variable,
@@ -28,6 +27,7 @@ from workers.convert.output.code import (
 from workers.convert.output.layout import IfNode
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.script.tokens import parse_script_number
+from workers.convert.script.variable_syntax import parse_variable
 from workers.convert.tables.mappings import SEVERITY_SECURITY
 
 

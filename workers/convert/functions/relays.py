@@ -39,8 +39,6 @@ from workers.convert.language.scope import (
     TranslationScope,
 )
 from workers.convert.language.variables import (
-    ParsedVariable,
-    parse_variable,
     resolved_variable_name,
     translate_format_string,
     translate_variable,
@@ -63,6 +61,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.output.layout import IfNode
 from workers.convert.script.grammar import Call, IfStatement, format_expression
+from workers.convert.script.variable_syntax import ParsedVariable, parse_variable
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
 _CODE_FOR_FAILED_RELAY_RESULT: Final = 'request.values["failure"]'

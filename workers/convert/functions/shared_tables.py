@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import initial_value_from_modparam
-from workers.convert.language.variables import ParsedVariable, translate_interpolated_string
+from workers.convert.language.variables import translate_interpolated_string
 from workers.convert.output.code import (
     ANY_TYPE,
     BOOL_TYPE,
@@ -20,6 +20,7 @@ from workers.convert.output.code import (
     is_unsupported,
     quote_python_string,
 )
+from workers.convert.script.variable_syntax import ParsedVariable
 
 # about as many entries as fit into the old servers' default shared memory
 GROWING_TABLE_CAPACITY: Final = 200_000

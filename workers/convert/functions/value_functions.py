@@ -33,11 +33,7 @@ from workers.convert.language.variable_reads import (
     MSG_APPLY_CHANGES_USED_MARKER,
     python_for_received_message,
 )
-from workers.convert.language.variables import (
-    parse_variable,
-    translate_interpolated_string,
-    translate_variable,
-)
+from workers.convert.language.variables import translate_interpolated_string, translate_variable
 from workers.convert.output.code import (
     ANY_TYPE,
     ATOM_PRECEDENCE,
@@ -58,6 +54,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.runtime.values import parse_network
 from workers.convert.script.grammar import Call, Literal, format_expression
+from workers.convert.script.variable_syntax import parse_variable
 from workers.convert.tables.mappings import SEVERITY_SECURITY
 
 # Functions whose arguments are all strings; {0} and {1} stand for them.

@@ -20,8 +20,6 @@ from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import modparam_using_variable, write_script_variable
 from workers.convert.language.variables import (
     SCRIPT_VARIABLE_CLASSES,
-    ParsedVariable,
-    parse_variable,
     script_constant_value,
     translate_format_string,
 )
@@ -44,6 +42,7 @@ from workers.convert.script.grammar import (
     format_expression,
     walk_expression,
 )
+from workers.convert.script.variable_syntax import ParsedVariable, parse_variable
 
 
 def translate_assignment(scope: TranslationScope, statement: AssignStatement) -> None:

@@ -20,7 +20,6 @@ from workers.convert.language.scope import (
     TranslatedRouteSummary,
     TranslationScope,
 )
-from workers.convert.language.variables import ParsedVariable
 from workers.convert.output.code import (
     ADDITION_PRECEDENCE,
     ANY_TYPE,
@@ -35,6 +34,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.output.layout import IfNode, JumpNode
 from workers.convert.script.grammar import Call, format_expression
+from workers.convert.script.variable_syntax import ParsedVariable
 
 
 def translate_route_call(

@@ -19,8 +19,7 @@ from workers.convert.language.idioms import (
     walk_statements,
 )
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.scope import LOG_FUNCTIONS, ROUTING_PHASE_REQUEST, TranslationScope
-from workers.convert.language.variables import ParsedVariable
+from workers.convert.language.scope import ROUTING_PHASE_REQUEST, TranslationScope
 from workers.convert.output.code import (
     AUTH_FAILURE_RETURN_CODE,
     FALSE_LITERAL,
@@ -56,6 +55,8 @@ from workers.convert.script.grammar import (
     format_expression,
     has_call,
 )
+from workers.convert.script.index import LOG_FUNCTIONS
+from workers.convert.script.variable_syntax import ParsedVariable
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, split_words
 
 SUCCESS_RETURN_CODE: Final = PythonExpression("1", INT_TYPE)

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from workers.convert.language.flow_state import methods_tested_by_condition
-from workers.convert.language.scope import LOG_FUNCTIONS
 from workers.convert.script.grammar import (
     AssignStatement,
     BinaryOperation,
@@ -24,6 +23,7 @@ from workers.convert.script.grammar import (
     format_expression,
     walk_expression,
 )
+from workers.convert.script.index import LOG_FUNCTIONS
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,

@@ -46,8 +46,7 @@ from workers.convert.script.grammar import (
     format_expression,
     walk_expression,
 )
-from workers.convert.script.index import LOG_FUNCTIONS as LOG_FUNCTIONS
-from workers.convert.script.index import ScriptIndex
+from workers.convert.script.index import LOG_FUNCTIONS, ScriptIndex
 from workers.convert.script.tokens import STRING_TOKEN as QUOTED
 from workers.convert.script.tokens import unquote_string_literal
 from workers.convert.tables.mappings import SEVERITY_ROUTING, split_words

@@ -17,7 +17,6 @@ from workers.convert.language.scope import (
 )
 from workers.convert.language.variables import (
     PER_PROCESS_VARIABLE_CLASSES,
-    ParsedVariable,
     resolved_variable_name,
     script_variable_name,
     translate_variable,
@@ -42,6 +41,7 @@ from workers.convert.output.code import (
     str_literal,
     with_default,
 )
+from workers.convert.script.variable_syntax import ParsedVariable
 
 ZERO_LITERAL: Final = PythonExpression("0", INT_TYPE)
 _MEMBER_TYPES_BY_UNION_TYPE: Final = {

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.variables import (
     NULL_AS_EMPTY_TRANSFORMATION,
-    split_format_string,
     translate_format_part,
     translate_variable,
 )
@@ -32,6 +31,7 @@ from workers.convert.output.code import (
     without_trailing_or_none,
 )
 from workers.convert.runtime.values import python_regex
+from workers.convert.script.variable_syntax import split_format_string
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
 # How a transformation treats null.

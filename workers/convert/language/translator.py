@@ -31,7 +31,6 @@ from workers.convert.language.flow_state import (
 from workers.convert.language.idioms import find_unconverted_actions
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
-    LOG_FUNCTIONS,
     MAIN_ROUTE,
     ROUTING_PHASE_BRANCH,
     ROUTING_PHASE_BY_ROUTE_TYPE,
@@ -93,7 +92,7 @@ from workers.convert.script.grammar import (
     WhileStatement,
     format_expression,
 )
-from workers.convert.script.index import USE_AS_CONDITION, USE_IN_LOG
+from workers.convert.script.index import LOG_FUNCTIONS, USE_AS_CONDITION, USE_IN_LOG
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 
 _READER_BY_VARIABLE_CLASS: Final = {

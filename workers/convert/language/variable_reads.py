@@ -24,8 +24,6 @@ from workers.convert.language.script_variables import (
 from workers.convert.language.transformations import translate_transformation
 from workers.convert.language.variables import (
     SCRIPT_VARIABLE_CLASSES,
-    ParsedVariable,
-    parse_variable,
     translate_format_string,
     translate_interpolated_string,
 )
@@ -45,6 +43,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.script.grammar import Literal
 from workers.convert.script.tokens import WORD_TOKEN
+from workers.convert.script.variable_syntax import ParsedVariable, parse_variable
 
 MSG_APPLY_CHANGES_USED_MARKER: Final = "calls of msg_apply_changes()"
 _CONTACT_HEADER_EXPR: Final = 'MESSAGE.headers.get("Contact", "")'

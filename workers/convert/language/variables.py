@@ -35,9 +35,11 @@ from workers.convert.script.tokens import (
     parse_script_number,
     unquote_string_literal,
 )
-from workers.convert.script.variable_syntax import ParsedVariable as ParsedVariable
-from workers.convert.script.variable_syntax import parse_variable as parse_variable
-from workers.convert.script.variable_syntax import split_format_string as split_format_string
+from workers.convert.script.variable_syntax import (
+    ParsedVariable,
+    parse_variable,
+    split_format_string,
+)
 
 PER_PROCESS_VARIABLE_CLASSES: Final = ("var", "vz", "vn")
 SCRIPT_VARIABLE_CLASSES: Final = frozenset(
