@@ -30,7 +30,7 @@ def run(
         from workers.convert.compare.comparison import compare_servers
 
         return 0 if compare_servers(script, defined, program) else 1
-    result = convert_script(script, defined, read_interface_addresses())
+    result = convert_script(script, defined, _read_interface_addresses())
     if not result.has_main_request_route:
         raise SipherdError(_explain_missing_routes(script))
     _write_converted_files(result, directory)
@@ -44,7 +44,7 @@ def run(
     return 0
 
 
-def read_interface_addresses() -> dict[str, list[str]]:
+def _read_interface_addresses() -> dict[str, list[str]]:
     """Return this machine's IP addresses by interface name, except link-local ones. The result is
     empty if the `ip` command is missing or fails.
     """

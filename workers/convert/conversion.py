@@ -38,7 +38,7 @@ from workers.convert.settings.required import add_required_settings
 from workers.convert.tables.mappings import SEVERITIES, SEVERITY_MINOR
 from workers.convert.tables.settings import find_setting_conversion_rule
 
-RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
+_RECURSION_LIMIT: Final = 20_000  # each `else if` is one level deeper
 
 
 class ConversionResult(NamedTuple):
@@ -171,7 +171,7 @@ def convert_script(
     `interfaces` has this machine's IP addresses, for listeners such as `eth0` or `0.0.0.0`.
     """
     limit = sys.getrecursionlimit()
-    sys.setrecursionlimit(RECURSION_LIMIT)
+    sys.setrecursionlimit(_RECURSION_LIMIT)
     was_collecting = gc.isenabled()
     gc.disable()  # the translation creates many objects and hardly any garbage cycles
     try:

@@ -35,10 +35,10 @@ SERVER_COMMAND_ARGUMENTS: Final = {
     "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",
     "opensips": "-f {file} -F -M 8 -m 64 -P {folder}/pid -w {folder}",
 }
-DBTEXT_DIRECTORY_TEMPLATE: Final = "/usr/share/{0}/dbtext/{0}"
-TEST_USERS: Final = ("alice", "bob")
+_DBTEXT_DIRECTORY_TEMPLATE: Final = "/usr/share/{0}/dbtext/{0}"
+_TEST_USERS: Final = ("alice", "bob")
 TIMER_B_WAIT_S: Final = 35.0  # for a timeout; longer than timer B
-COMPARISON_TIMEOUT_S: Final = 900
+_COMPARISON_TIMEOUT_S: Final = 900
 # Lines that the old server does not get: its own addresses, logs, TLS and control sockets.
 _SETTINGS_OMITTED_FOR_TEST_PATTERN: Final = re.compile(
     r"\s*(?:listen|socket|port|children|udp_workers|workers|fork|log_\w+|debug|enable_tls|tls_\w+"
@@ -52,8 +52,8 @@ _DATABASE_URL_PATTERN: Final = re.compile(
 _IPV4_ADDRESS_PATTERN: Final = re.compile(
     r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])"
 )
-MAX_PEER_ADDRESSES: Final = 200
-MAX_MISSING_MODULE_RETRIES: Final = 20
+_MAX_PEER_ADDRESSES: Final = 200
+_MAX_MISSING_MODULE_RETRIES: Final = 20
 _DIALED_NUMBER_TEST_PATTERN: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
 _PARSE_ERROR_REGEX_BY_SERVER: Final = {
     "kamailio": r"\(\): (?P<reason>.*)\n.*parse error in config file .*, line (?P<line>\d+),",
@@ -99,7 +99,7 @@ def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool
             (_run_on_sipherd, conversion.output_text_by_file_name),
         )
         old, new = pool.map(
-            lambda job: run_isolated(*job, directory, plan, timeout_s=COMPARISON_TIMEOUT_S), jobs
+            lambda job: run_isolated(*job, directory, plan, timeout_s=_COMPARISON_TIMEOUT_S), jobs
         )
     differing = 0
     for scenario, theirs, ours in zip(plan.scenarios, old, new, strict=True):
@@ -124,7 +124,7 @@ def find_peer_addresses(text: str) -> list[tuple[str, int]]:
         for port in ("", written_port)
         if _is_unicast_address(host) and int(port or SIP_PORT) < 65_536
     }
-    return list(found)[:MAX_PEER_ADDRESSES]
+    return list(found)[:_MAX_PEER_ADDRESSES]
 
 
 def build_comparison_plan(
@@ -188,11 +188,11 @@ def prepare_original_script(
     referenced files.
     """
     tables = directory / "tables"
-    if Path(DBTEXT_DIRECTORY_TEMPLATE.format(program)).is_dir():
-        shutil.copytree(DBTEXT_DIRECTORY_TEMPLATE.format(program), tables)
+    if Path(_DBTEXT_DIRECTORY_TEMPLATE.format(program)).is_dir():
+        shutil.copytree(_DBTEXT_DIRECTORY_TEMPLATE.format(program), tables)
         columns = re.findall(r"(\w+)\(", (tables / "subscriber").read_text())
         with (tables / "subscriber").open("a") as file:
-            for number, user in enumerate(TEST_USERS):
+            for number, user in enumerate(_TEST_USERS):
                 ha1 = hashlib.md5(
                     f"{user}:{plan.domain}:{TEST_USER_PASSWORD}".encode(), usedforsecurity=False
                 )
@@ -246,7 +246,7 @@ def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> 
     """
     text = "\n".join(line.text for line in lines) + "\n"
     missing: list[str] = []
-    for _ in range(MAX_MISSING_MODULE_RETRIES):
+    for _ in range(_MAX_MISSING_MODULE_RETRIES):
         file.write_text(text)
         ran = subprocess.run([program, "-c", "-f", file], capture_output=True, check=False)
         stderr = ran.stderr.decode("utf-8", "replace")
@@ -289,7 +289,7 @@ def _run_on_sipherd(
     (directory / "sipherd.toml").write_text(format_toml(settings))
     (directory / "routing.py").write_text(files["routing.py"])
     command, config = [sys.executable, "-m", "workers"], ["-c", str(directory / "sipherd.toml")]
-    for words in ("create", *(f"add-user {user}@{plan.domain}" for user in TEST_USERS)):
+    for words in ("create", *(f"add-user {user}@{plan.domain}" for user in _TEST_USERS)):
         whole = [*command, "db", *words.split(), *config]
         ran = subprocess.run(
             whole, input=TEST_USER_PASSWORD, capture_output=True, text=True, check=False

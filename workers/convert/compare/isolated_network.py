@@ -26,7 +26,7 @@ from proxy.sip.message import parse
 from workers.convert.compare.scenarios import PHONE_HOSTS, SIP_PORT, CapturedMessage, TransportFlow
 
 # With its own PID namespace, the kernel kills all servers when this process exits.
-UNSHARE_COMMAND: Final = (
+_UNSHARE_COMMAND: Final = (
     "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-proc --kill-child"
 )
 START_TIMEOUT_S: Final = 20.0
@@ -145,7 +145,7 @@ def running_server(command: list[str], log: Path, is_up: Callable[[], bool]) -> 
 def run_isolated(function: Callable[..., ResultT], *arguments: Any, timeout_s: float) -> ResultT:
     """Return `function(*arguments)`, called in a new process with private namespaces."""
     job = pickle.dumps((os.readlink("/proc/self/ns/net"), function, arguments))
-    command = [*UNSHARE_COMMAND.split(), sys.executable, "-m", __name__]
+    command = [*_UNSHARE_COMMAND.split(), sys.executable, "-m", __name__]
     try:
         ran = subprocess.run(
             command, input=job, capture_output=True, timeout=timeout_s, check=False

@@ -10,7 +10,7 @@ from typing import Final
 from proxy.sip.message import parse
 from workers.convert.compare.scenarios import CapturedMessage, ScenarioStep
 
-DELAY_TOLERANCE_S, DELAY_TOLERANCE_FRACTION = 0.4, 0.1  # of a delay
+_DELAY_TOLERANCE_S, _DELAY_TOLERANCE_FRACTION = 0.4, 0.1  # of a delay
 # Headers that each server fills in its own way. docs/migrate.md lists what is not compared.
 _IGNORED_HEADERS: Final = (
     "content-length",
@@ -91,7 +91,7 @@ def find_differences(old: list[ScenarioStep], new: list[ScenarioStep]) -> list[s
         for old_line, other in zip(theirs[1], ours[1], strict=True):
             if (
                 abs(old_line.delay_s - other.delay_s)
-                > DELAY_TOLERANCE_S + DELAY_TOLERANCE_FRACTION * old_line.delay_s
+                > _DELAY_TOLERANCE_S + _DELAY_TOLERANCE_FRACTION * old_line.delay_s
             ):
                 times = f"-  after {old_line.delay_s:.1f} s", f"+  after {other.delay_s:.1f} s"
                 return [f" after {theirs[0]}:", f" {describe_message(old_line)[0]}", *times]

@@ -50,9 +50,9 @@ from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 IS_AUTHENTICATED_EXPRESSION: Final = PythonExpression(
     "user is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
 )
-MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
+_MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
 _MAX_FLOOD_SAMPLING_SECONDS: Final = 60  # the limit of [flood] sampling_time_unit
-MAX_RATE_LIMIT_PIPES: Final = 65_536  # the limit of [ratelimit] capacity
+_MAX_RATE_LIMIT_PIPES: Final = 65_536  # the limit of [ratelimit] capacity
 _AUTHORIZED_BY: Final = "the last authentication was of the kind "  # the prefix of a fact
 _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE: Final = "test reply.source for the source of a response"
 
@@ -345,7 +345,7 @@ def _flood_ban_seconds(scope: TranslationScope) -> int:
         return 0
     pattern = rf"(?m)^\s*{ban[1]}\s*=>.*autoexpire\s*=\s*(\d+)"
     expiry = re.search(pattern, scope.modparam("htable.htable"))
-    return int(expiry[1]) if expiry and int(expiry[1]) <= MAX_BAN_SECONDS else 0
+    return int(expiry[1]) if expiry and int(expiry[1]) <= _MAX_BAN_SECONDS else 0
 
 
 def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -358,7 +358,7 @@ def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression
     if scope.is_kamailio:
         scope.constants["[ratelimit] limit_per_interval"] = "true"
     if "$" in argument_text(scope, call):  # a full table denies the requests of new pipes
-        scope.constants["[ratelimit] capacity"] = str(MAX_RATE_LIMIT_PIPES)
+        scope.constants["[ratelimit] capacity"] = str(_MAX_RATE_LIMIT_PIPES)
     arguments = [
         translate_argument_to_str(scope, call).text,
         as_int(translate_argument(scope, call.arguments[limit_at])).text,

@@ -51,7 +51,7 @@ from workers.convert.script.variable_syntax import ParsedVariable
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
-NOTE_ACK_IGNORES_DESTINATION: Final = (
+_NOTE_ACK_IGNORES_DESTINATION: Final = (
     "an ACK does not get this destination: it follows its dialog's Route"
 )
 NO_NEW_TARGET_SINCE_RELAY_FACT: Final = "no assignment has named a new target since the last relay"
@@ -86,7 +86,7 @@ def report_that_ack_ignores_destination(
     destination to the ACK for a 2xx, which sipherd does not do.
     """
     if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.statement in scope.ack_path:
-        scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION, severity)
+        scope.add_report_note(_NOTE_ACK_IGNORES_DESTINATION, severity)
 
 
 def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> PythonExpression:
@@ -313,7 +313,7 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
 # -- the next hop ---------------------------------------------------------------------------------
 
 
-def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
+def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
     gateway, and null clears the next hop.
     """
@@ -369,7 +369,7 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
 
 def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
-    emit_next_hop(
+    _emit_next_hop(
         scope,
         NONE_LITERAL if call.name == "resetdsturi" else translate_argument_to_str(scope, call),
     )
@@ -441,7 +441,7 @@ VARIABLE_READ_TRANSLATORS: Final[dict[str, Callable[..., PythonExpression]]] = {
 }
 ASSIGNMENT_TRANSLATORS_BY_VARIABLE: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("ru", "ruri", "rU", "rd", "rp"), _assign_uri),
-    "du": lambda scope, variable, code: emit_next_hop(scope, code),
+    "du": lambda scope, variable, code: _emit_next_hop(scope, code),
     **dict.fromkeys(
         ("fs", "socket_out"), lambda scope, variable, code: _emit_set_send_socket(scope, code)
     ),

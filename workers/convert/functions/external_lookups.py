@@ -54,7 +54,7 @@ from workers.convert.script.grammar import (
 from workers.convert.script.variable_syntax import parse_variable, split_format_string
 from workers.convert.tables.mappings import SEVERITY_RECORD_KEEPING, SEVERITY_SECURITY
 
-MAX_HTTP_RESPONSE_BYTES: Final = 65_536  # the limit of [lookups] answer_bytes
+_MAX_HTTP_RESPONSE_BYTES: Final = 65_536  # the limit of [lookups] answer_bytes
 _SQL_URL_PARAMETERS: Final = "avpops.db_url", "sqlops.db_url", "sqlops.sqlcon", "db_default_url"
 _SQL_READ_PATTERN: Final = re.compile(r"\s*(?:select|with)\b", re.I)
 _SQL_WRITE_PATTERN: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
@@ -423,7 +423,7 @@ def _emit_http_request(
         ).text
         sent = as_str(translate_format_string(scope, body)).text
         code = f"http_post({url.text}, {sent}, timeout={timeout}, content_type={kind})"
-    scope.constants["[lookups] answer_bytes"] = str(MAX_HTTP_RESPONSE_BYTES)
+    scope.constants["[lookups] answer_bytes"] = str(_MAX_HTTP_RESPONSE_BYTES)
     scope.emit_line(f"lookup_result = checked(request, await request.{code})")
 
 

@@ -85,14 +85,14 @@ _NEXT_HOP_ADDRESS_PATTERN: Final = re.compile(
     r"(?:sip:)?(?:(udp|tcp|tls|ws|wss):)?(\[[^\]]+\]|[^:;\[\]]+)(?::(\d+|\$[^:;]+))?"
 )
 # AVPs that module parameters name, and that t_relay() reads; their values are seconds
-RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM: Final = {
+_RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM: Final = {
     "tm.fr_inv_timer_avp": "timeout",
     "tm.fr_timer_avp": "response_timeout",
     "dialog.timeout_avp": "",
 }
 
 
-def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
     if scope.routing_phase in (ROUTING_PHASE_REPLY, ROUTING_PHASE_BRANCH):
         return reject_script_function_call(
@@ -282,7 +282,7 @@ def _translate_address_argument(scope: TranslationScope, call: Call) -> str | No
 
 
 def _emit_timeout_avps(scope: TranslationScope) -> None:
-    for parameter, option in RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM.items():
+    for parameter, option in _RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM.items():
         avp = scope.modparam(parameter)
         avp = avp if avp.startswith("$") else avp and f"$avp({avp})"
         if not avp or not (option or scope.flow_state.is_reachable_by_initial_invite):
@@ -537,7 +537,7 @@ def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
         )
     scope.emit_line("request.b2bua()")
     scope.add_request_facts(removed=[Fact.NOT_RECORD_ROUTED])
-    return convert_relay(scope, Call(call.name, []))
+    return _convert_relay(scope, Call(call.name, []))
 
 
 def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -578,7 +578,7 @@ _UAC_REQ_FIELDS: Final = {
     "ouri": "next_hop={}",  # so a request for a local user passes the policy, as in Kamailio
 }
 CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
-    "relay": convert_relay,
+    "relay": _convert_relay,
     "arm": _convert_t_on_route,
     "new_transaction": _convert_new_transaction,
     "t_is_set": _convert_t_is_set,
@@ -602,6 +602,6 @@ ASSIGNMENT_TRANSLATORS_BY_VARIABLE: Final[dict[str, Callable[..., None]]] = {
     **dict.fromkeys(("T_fr_inv_timeout", "T_fr_timeout"), _convert_timeout_assignment),
     # the relay reads these AVPs
     **dict.fromkeys(
-        (f"modparam {name}" for name in RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM), lambda *_: None
+        (f"modparam {name}" for name in _RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM), lambda *_: None
     ),
 }

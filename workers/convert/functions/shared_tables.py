@@ -23,7 +23,7 @@ from workers.convert.output.code import (
 from workers.convert.script.variable_syntax import ParsedVariable
 
 # about as many entries as fit into the old servers' default shared memory
-GROWING_TABLE_CAPACITY: Final = 200_000
+_GROWING_TABLE_CAPACITY: Final = 200_000
 
 
 class _TableEntryExpressions(NamedTuple):
@@ -36,7 +36,7 @@ class _TableEntryExpressions(NamedTuple):
     is_expiry_reset_on_write: bool
 
 
-def policy_table_name(name: str) -> str:
+def _policy_table_name(name: str) -> str:
     """Return the name of the `[tables.NAME]` section for a table of the script."""
     return re.sub(r"[^\w-]+", "_", name.strip(), flags=re.ASCII)[:32]
 
@@ -48,9 +48,9 @@ def declare_shared_table(
     Its entries expire after `seconds`, or never if that is 0. `may_grow` means that the script
     computes keys, whether it writes the entries itself or an operator does.
     """
-    name = policy_table_name(name)
+    name = _policy_table_name(name)
     if may_grow:
-        scope.constants[f"[tables.{name}] capacity"] = str(GROWING_TABLE_CAPACITY)
+        scope.constants[f"[tables.{name}] capacity"] = str(_GROWING_TABLE_CAPACITY)
     scope.constants[f"[tables.{name}] seconds"] = str(seconds)
     return f"request.table({quote_python_string(name)})"
 

@@ -17,11 +17,11 @@ from workers.convert.script.grammar import (
     format_expression,
 )
 from workers.convert.script.index import expression_text
-from workers.convert.script.tokens import STRING_TOKEN as QUOTED
+from workers.convert.script.tokens import STRING_TOKEN
 from workers.convert.tables.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
 
 ScriptFunctionTranslator = Callable[[TranslationScope, Call], PythonExpression]
-ANY_ARGUMENT_PATTERN: Final = "*"
+_ANY_ARGUMENT_PATTERN: Final = "*"
 
 
 def check_arguments(
@@ -38,7 +38,7 @@ def check_arguments(
     for at in range(len(call.arguments)):
         pattern = supported_patterns[at] if at < len(supported_patterns) else ""
         text = argument_text(scope, call, at)
-        if "..." in supported_patterns[: at + 1] or pattern == ANY_ARGUMENT_PATTERN or not text:
+        if "..." in supported_patterns[: at + 1] or pattern == _ANY_ARGUMENT_PATTERN or not text:
             continue
         if not re.fullmatch(pattern, text, re.I):
             reason = f"argument {at + 1} is not converted"
@@ -71,12 +71,11 @@ def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpr
 
     Script variables inside a quoted string, as in "sip:$rU@host", are translated too.
     """
-    if isinstance(value, Literal) and value.kind == QUOTED:
+    if isinstance(value, Literal) and value.kind == STRING_TOKEN:
         return translate_format_string(scope, literal_text(scope, value))
     code = scope.translate_as_value(value)
-    text = (
-        None if isinstance(value, Variable) else str_literal_value(code)
-    )  # such as NAME + ": $rU"
+    # such as NAME + ": $rU"
+    text = None if isinstance(value, Variable) else str_literal_value(code)
     return code if text is None else translate_format_string(scope, text)
 
 

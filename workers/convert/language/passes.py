@@ -32,11 +32,10 @@ from workers.convert.script.grammar import RouteBlock, WhileStatement
 from workers.convert.script.index import ScriptIndex
 from workers.convert.script.reading import SourceLine
 
-MAX_PASSES: Final = 30
-PASSES_BEFORE_FORCED_CONVERGENCE: Final = (
-    6  # passes after which a route's entry facts can only grow
-)
-INITIAL_PASSES_WITHOUT_REUSE: Final = 1  # initial passes in which every route is retranslated
+_MAX_PASSES: Final = 30
+# passes after which a route's entry facts can only grow
+_PASSES_BEFORE_FORCED_CONVERGENCE: Final = 6
+_INITIAL_PASSES_WITHOUT_REUSE: Final = 1  # initial passes in which every route is retranslated
 
 
 def translate_routes(
@@ -54,7 +53,7 @@ def translate_routes(
     by_name |= {(kind, name): block for kind in SUBROUTE_TYPES.values() for name, block in plain}
     locations = [line.location for line in lines]
     last: TranslationPass | None = None
-    for _ in range(MAX_PASSES):
+    for _ in range(_MAX_PASSES):
         now = TranslationPass(by_name, script, locations, ReportCollector(lines), last)
         if last is None:
             now.constants = dict(constants)
@@ -166,7 +165,7 @@ class TranslationPass(RouteTranslator):
         states = [*self.route_entry_states.get(key, {}).values()]
         known = dict.get(self.previous_pass_route_summaries, key)
         if (
-            self.pass_number >= PASSES_BEFORE_FORCED_CONVERGENCE
+            self.pass_number >= _PASSES_BEFORE_FORCED_CONVERGENCE
             and known
             and known.flow_state_at_entry
         ):
@@ -181,7 +180,7 @@ class TranslationPass(RouteTranslator):
         old = previous_pass.translation_by_route.get(key) if previous_pass else None
         if (
             old
-            and self.pass_number > INITIAL_PASSES_WITHOUT_REUSE
+            and self.pass_number > _INITIAL_PASSES_WITHOUT_REUSE
             and self._is_translation_current(key, old, state)
         ):
             return old

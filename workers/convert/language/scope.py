@@ -47,8 +47,7 @@ from workers.convert.script.grammar import (
     walk_expression,
 )
 from workers.convert.script.index import LOG_FUNCTIONS, ScriptIndex
-from workers.convert.script.tokens import STRING_TOKEN as QUOTED
-from workers.convert.script.tokens import unquote_string_literal
+from workers.convert.script.tokens import STRING_TOKEN, unquote_string_literal
 from workers.convert.tables.mappings import SEVERITY_ROUTING, split_words
 
 ROUTING_PHASE_REQUEST = "request"
@@ -132,7 +131,7 @@ class VariableUsage:
 ResultT = TypeVar("ResultT")
 
 
-class PreviousPassResults(dict[str, ResultT]):
+class _PreviousPassResults(dict[str, ResultT]):
     """A dict of the results that the converter's previous pass over the script produced.
 
     Every lookup is recorded, so that a route is only translated again if a result it depends on has
@@ -157,7 +156,7 @@ class PreviousPassResults(dict[str, ResultT]):
         `dependencies` maps each key that was looked up to the value that was found at the time.
         """
         return any(
-            super(PreviousPassResults, self).get(key) != result
+            super(_PreviousPassResults, self).get(key) != result
             for key, result in dependencies.items()
         )
 
@@ -229,10 +228,10 @@ class TranslationScope:
             last.routes_that_may_run_repeatedly if last else set()
         )
         self.pass_number: int = last.pass_number + 1 if last else 0
-        self.previous_pass_route_summaries = PreviousPassResults[TranslatedRouteSummary](
+        self.previous_pass_route_summaries = _PreviousPassResults[TranslatedRouteSummary](
             last.route_summaries if last else {}
         )
-        self.previous_pass_variable_usage = PreviousPassResults[VariableUsage](
+        self.previous_pass_variable_usage = _PreviousPassResults[VariableUsage](
             last.variable_usage if last else {}
         )
         self.return_type_by_route: dict[str, str] = last.next_pass_return_types if last else {}
@@ -489,7 +488,7 @@ class TranslationScope:
                 return None
             value = statement.value
             if format_expression(statement.target) == variable:
-                is_text = isinstance(value, Literal) and value.kind == QUOTED
+                is_text = isinstance(value, Literal) and value.kind == STRING_TOKEN
                 return unquote_string_literal(format_expression(value)) if is_text else None
         return None
 

@@ -35,36 +35,36 @@ from workers.convert.script.variable_syntax import split_format_string
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
 # How a transformation treats null.
-NULL_INPUT_STAYS_NULL = "passes"  # the code needs a str, and null stays null
-EMPTY_INPUT_STAYS_EMPTY = "keeps"  # the same, and the result is "" or 0 exactly for ""
-EMPTY_INPUT_BECOMES_NULL = "rejects"  # the code yields null for "", so null can be passed as ""
-NULL_INPUT_ACCEPTED = "takes"  # the code accepts any value
+_NULL_INPUT_STAYS_NULL = "passes"  # the code needs a str, and null stays null
+_EMPTY_INPUT_STAYS_EMPTY = "keeps"  # the same, and the result is "" or 0 exactly for ""
+_EMPTY_INPUT_BECOMES_NULL = "rejects"  # the code yields null for "", so null can be passed as ""
+_NULL_INPUT_ACCEPTED = "takes"  # the code accepts any value
 
 
-class Transformation(NamedTuple):
+class _Transformation(NamedTuple):
     """Python code for a transformation, with {0} for the value and {1}, {2} for its arguments."""
 
     code_template: str
     result_type: str = STR_TYPE
-    null_handling: str = NULL_INPUT_STAYS_NULL
+    null_handling: str = _NULL_INPUT_STAYS_NULL
     # one letter for each: i for an integer, s for a string, c for a character
     argument_types: str = ""
 
 
 def _substring_transformation(
     template: str, arguments: str = "", kind: str = OPTIONAL_STR_TYPE
-) -> Transformation:
-    return Transformation(template, kind, EMPTY_INPUT_BECOMES_NULL, arguments)
+) -> _Transformation:
+    return _Transformation(template, kind, _EMPTY_INPUT_BECOMES_NULL, arguments)
 
 
-def _hash_transformation(name: str) -> Transformation:
-    return Transformation(f"hashlib.{name}(encode({{0}})).hexdigest()")
+def _hash_transformation(name: str) -> _Transformation:
+    return _Transformation(f"hashlib.{name}(encode({{0}})).hexdigest()")
 
 
-_BASE64_ENCODE_TRANSFORMATION: Final = Transformation(
-    "base64.b64encode(encode({0})).decode()", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
+_BASE64_ENCODE_TRANSFORMATION: Final = _Transformation(
+    "base64.b64encode(encode({0})).decode()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
 )
-_PERCENT_DECODE_TRANSFORMATION: Final = Transformation(
+_PERCENT_DECODE_TRANSFORMATION: Final = _Transformation(
     "decode(urllib.parse.unquote_to_bytes(encode({0})))"
 )
 _URI_PARTS: Final = {
@@ -75,26 +75,26 @@ _URI_PARTS: Final = {
     "uri.schema": "scheme",
 }
 _COMMON_TRANSFORMATIONS: Final = {
-    "s.len": Transformation("len({0})", INT_TYPE, EMPTY_INPUT_STAYS_EMPTY),
-    "s.tolower": Transformation("{0}.lower()", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
-    "s.toupper": Transformation("{0}.upper()", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
-    "s.trim": Transformation("{0}.strip()"),
+    "s.len": _Transformation("len({0})", INT_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
+    "s.tolower": _Transformation("{0}.lower()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
+    "s.toupper": _Transformation("{0}.upper()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
+    "s.trim": _Transformation("{0}.strip()"),
     **{
         f"s.{name}": _hash_transformation(name)
         for name in ("md5", "sha1", "sha256", "sha384", "sha512")
     },
-    "s.encode.hexa": Transformation("encode({0}).hex()", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
-    "s.escape.common": Transformation(
-        r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
+    "s.encode.hexa": _Transformation("encode({0}).hex()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
+    "s.escape.common": _Transformation(
+        r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
     ),
-    "s.unescape.common": Transformation(
-        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
+    "s.unescape.common": _Transformation(
+        r"""re.sub(r"\\(['\"\\])", r"\1", {0})""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
     ),
-    "s.escape.user": Transformation(
-        """escape({0}, "!*'()&=+$,;?")""", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
+    "s.escape.user": _Transformation(
+        """escape({0}, "!*'()&=+$,;?")""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
     ),
-    "s.escape.param": Transformation(
-        """escape({0}, "!*'()[]/:&+$")""", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
+    "s.escape.param": _Transformation(
+        """escape({0}, "!*'()[]/:&+$")""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
     ),
     "s.unescape.user": _PERCENT_DECODE_TRANSFORMATION,
     "s.unescape.param": _PERCENT_DECODE_TRANSFORMATION,
@@ -106,28 +106,28 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
         '"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR_TYPE
     ),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
-    "s.select": Transformation(
-        'field_at({0}, {1}, {2}, "")', OPTIONAL_STR_TYPE, NULL_INPUT_ACCEPTED, "ic"
+    "s.select": _Transformation(
+        'field_at({0}, {1}, {2}, "")', OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"
     ),
-    "s.strip": Transformation("{0}[{1}:]", argument_types="i"),
-    "s.striptail": Transformation("{0}[: -{1} or None]", argument_types="i"),
-    "s.stripto": Transformation('"".join({0}.partition({1})[1:])', argument_types="c"),
-    "s.before": Transformation("{0}.partition({1})[0]", argument_types="c"),
-    "s.after": Transformation("{0}.partition({1})[2]", argument_types="c"),
-    "s.count": Transformation("{0}.count({1})", INT_TYPE, argument_types="c"),
-    "s.replace": Transformation("{0}.replace({1}, {2})", argument_types="ss"),
-    "s.rm": Transformation('{0}.replace({1}, "")', argument_types="s"),
-    "s.rmws": Transformation('"".join({0}.split())'),
-    "s.ltrim": Transformation("{0}.lstrip()"),
-    "s.rtrim": Transformation("{0}.rstrip()"),
-    "s.numeric": Transformation('re.sub("[^0-9]", "", {0})'),
-    "s.unquote": Transformation(r"""re.sub(r"(?s)\A(['\"])(.*)\1\Z", r"\2", {0})"""),
-    "s.unbracket": Transformation(
+    "s.strip": _Transformation("{0}[{1}:]", argument_types="i"),
+    "s.striptail": _Transformation("{0}[: -{1} or None]", argument_types="i"),
+    "s.stripto": _Transformation('"".join({0}.partition({1})[1:])', argument_types="c"),
+    "s.before": _Transformation("{0}.partition({1})[0]", argument_types="c"),
+    "s.after": _Transformation("{0}.partition({1})[2]", argument_types="c"),
+    "s.count": _Transformation("{0}.count({1})", INT_TYPE, argument_types="c"),
+    "s.replace": _Transformation("{0}.replace({1}, {2})", argument_types="ss"),
+    "s.rm": _Transformation('{0}.replace({1}, "")', argument_types="s"),
+    "s.rmws": _Transformation('"".join({0}.split())'),
+    "s.ltrim": _Transformation("{0}.lstrip()"),
+    "s.rtrim": _Transformation("{0}.rstrip()"),
+    "s.numeric": _Transformation('re.sub("[^0-9]", "", {0})'),
+    "s.unquote": _Transformation(r"""re.sub(r"(?s)\A(['\"])(.*)\1\Z", r"\2", {0})"""),
+    "s.unbracket": _Transformation(
         r're.sub(r"(?s)\A(?:<(.*)>|\((.*)\)|\[(.*)]|\{{(.*)}})\Z", r"\1\2\3\4", {0})'
     ),
     "s.encode.base64": _BASE64_ENCODE_TRANSFORMATION,
-    "s.decode.base64": Transformation("from_base64({0})", OPTIONAL_STR_TYPE),
-    "s.urlencode.param": Transformation('escape({0}, "")', STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
+    "s.decode.base64": _Transformation("from_base64({0})", OPTIONAL_STR_TYPE),
+    "s.urlencode.param": _Transformation('escape({0}, "")', STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
     **{
         key: _substring_transformation(f'uri_part({{0}}, "{name}")')
         for key, name in _URI_PARTS.items()
@@ -147,21 +147,21 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "tobody.host": _substring_transformation('uri_part(name_addr({0}, "uri") or "", "host")'),
 }
 _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
-    "s.int": Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT_TYPE),
+    "s.int": _Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT_TYPE),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
-    "s.select": Transformation(
-        "field_at({0}, {1}, {2})", OPTIONAL_STR_TYPE, NULL_INPUT_ACCEPTED, "ic"
+    "s.select": _Transformation(
+        "field_at({0}, {1}, {2})", OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"
     ),
-    "s.int.text": Transformation("{0}", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
-    "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
-    "s.rindex": Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
-    "s.triml": Transformation("{0}.lstrip()"),
-    "s.trimr": Transformation("{0}.rstrip()"),
-    "s.reverse": Transformation("{0}[::-1]", STR_TYPE, EMPTY_INPUT_STAYS_EMPTY),
+    "s.int.text": _Transformation("{0}", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
+    "s.index": _Transformation("index_of({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
+    "s.rindex": _Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
+    "s.triml": _Transformation("{0}.lstrip()"),
+    "s.trimr": _Transformation("{0}.rstrip()"),
+    "s.reverse": _Transformation("{0}[::-1]", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
     "s.b64encode": _BASE64_ENCODE_TRANSFORMATION,
-    "s.b64decode": Transformation("from_base64({0}, needs_padding=False)", OPTIONAL_STR_TYPE),
-    "rest.escape": Transformation(
-        'urllib.parse.quote(encode({0}), "")', STR_TYPE, EMPTY_INPUT_STAYS_EMPTY
+    "s.b64decode": _Transformation("from_base64({0}, needs_padding=False)", OPTIONAL_STR_TYPE),
+    "rest.escape": _Transformation(
+        'urllib.parse.quote(encode({0}), "")', STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
     ),
     "rest.unescape": _PERCENT_DECODE_TRANSFORMATION,
     **{
@@ -255,7 +255,7 @@ def _translate_arguments(
 
 
 def _apply_transformation(
-    transformation: Transformation, code: PythonExpression, arguments: list[str]
+    transformation: _Transformation, code: PythonExpression, arguments: list[str]
 ) -> PythonExpression:
     """Fill a transformation's template, so that a null value gives a null result."""
 
@@ -267,15 +267,15 @@ def _apply_transformation(
         )
         return parse_expression(text, transformation.result_type)
 
-    if transformation.null_handling == NULL_INPUT_ACCEPTED:
+    if transformation.null_handling == _NULL_INPUT_ACCEPTED:
         return filled(code)
-    if transformation.null_handling == EMPTY_INPUT_BECOMES_NULL or code.kind not in NULLABLE_TYPES:
+    if transformation.null_handling == _EMPTY_INPUT_BECOMES_NULL or code.kind not in NULLABLE_TYPES:
         return filled(as_str(code))
     kind = {STR_TYPE: OPTIONAL_STR_TYPE, INT_TYPE: OPTIONAL_INT_TYPE}.get(
         transformation.result_type, transformation.result_type or ANY_TYPE
     )
     if (
-        transformation.null_handling == EMPTY_INPUT_STAYS_EMPTY
+        transformation.null_handling == _EMPTY_INPUT_STAYS_EMPTY
         and (plain := without_trailing_or_none(code)).kind == STR_TYPE
     ):
         return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)

@@ -13,10 +13,10 @@ from workers.convert.output.code import quote_python_string
 from workers.convert.output.layout import wrap_statement
 
 TEST_USER_PASSWORD: Final = "secret"
-PHONE_ADDRESS: Final = "192.0.2.2:5060"
+_PHONE_ADDRESS: Final = "192.0.2.2:5060"
 
 
-class SampleRequest(NamedTuple):
+class _SampleRequest(NamedTuple):
     """A sample request and the name of the test generated for it."""
 
     test_name: str
@@ -25,29 +25,29 @@ class SampleRequest(NamedTuple):
     request_keyword_arguments: dict[str, Any]
 
 
-def _sample_requests(domain: str) -> list[SampleRequest]:
+def _sample_requests(domain: str) -> list[_SampleRequest]:
     """Return the sample requests, which cover the decisions that most scripts make."""
     alice = {"caller": f"sip:alice@{domain}", "password": TEST_USER_PASSWORD}
     eve = {"caller": "sip:eve@example.net", "source": "198.51.100.9:5060"}
     scanner = {**eve, "headers": {"User-Agent": "friendly-scanner"}}
     routed = {**eve, "headers": {"Route": "<sip:192.0.2.66;lr>"}}
     return [
-        SampleRequest("options_to_the_server", "OPTIONS", f"sip:{domain}", alice),
-        SampleRequest(
+        _SampleRequest("options_to_the_server", "OPTIONS", f"sip:{domain}", alice),
+        _SampleRequest(
             "registration", "REGISTER", f"sip:{domain}", {**alice, "to": alice["caller"]}
         ),
-        SampleRequest("call_to_a_registered_user", "INVITE", f"sip:bob@{domain}", alice),
-        SampleRequest("call_to_an_unknown_user", "INVITE", f"sip:nobody@{domain}", alice),
-        SampleRequest("call_to_a_number", "INVITE", f"sip:0049301234567@{domain}", alice),
-        SampleRequest("message", "MESSAGE", f"sip:bob@{domain}", alice),
-        SampleRequest("call_from_a_foreign_domain", "INVITE", f"sip:bob@{domain}", eve),
-        SampleRequest("call_between_foreign_domains", "INVITE", "sip:x@example.org", eve),
-        SampleRequest("preloaded_route", "INVITE", f"sip:bob@{domain}", routed),
-        SampleRequest("scanner", "INVITE", f"sip:100@{domain}", scanner),
+        _SampleRequest("call_to_a_registered_user", "INVITE", f"sip:bob@{domain}", alice),
+        _SampleRequest("call_to_an_unknown_user", "INVITE", f"sip:nobody@{domain}", alice),
+        _SampleRequest("call_to_a_number", "INVITE", f"sip:0049301234567@{domain}", alice),
+        _SampleRequest("message", "MESSAGE", f"sip:bob@{domain}", alice),
+        _SampleRequest("call_from_a_foreign_domain", "INVITE", f"sip:bob@{domain}", eve),
+        _SampleRequest("call_between_foreign_domains", "INVITE", "sip:x@example.org", eve),
+        _SampleRequest("preloaded_route", "INVITE", f"sip:bob@{domain}", routed),
+        _SampleRequest("scanner", "INVITE", f"sip:100@{domain}", scanner),
     ]
 
 
-TEST_FILE_HEADER: Final = '''"""Records how routing.py handles some requests. Run it with pytest.
+_TEST_FILE_HEADER: Final = '''"""Records how routing.py handles some requests. Run it with pytest.
 
 Compare the expected messages with the old server's behaviour, then keep it as a regression test.
 """
@@ -105,7 +105,7 @@ def generate_policy_tests(directory: Path, domain: str, policy: str) -> str:
     if gateways:
         options += f", gateways={gateways!r}".replace("'", '"')
         kit_options["gateways"] = gateways
-    phone, contact = f"sip:bob@{domain}", f"sip:bob@{PHONE_ADDRESS}"
+    phone, contact = f"sip:bob@{domain}", f"sip:bob@{_PHONE_ADDRESS}"
     tests = []
     for case in _sample_requests(domain):
         with redirect_stderr(StringIO()):  # hide the errors logged for unconverted statements
@@ -114,7 +114,7 @@ def generate_policy_tests(directory: Path, domain: str, policy: str) -> str:
             sent = kit.request(case.method, case.uri, **case.request_keyword_arguments)
         lines = [str(item) for item in sent if "100 Trying" not in item.line]
         tests.append(_format_test(case, lines, _explain_failure(kit.log, lines)))
-    header = TEST_FILE_HEADER.format(
+    header = _TEST_FILE_HEADER.format(
         imports="import pytest\n\n" * any("pytest.mark" in item for item in tests),
         options=options,
         phone=quote_python_string(phone),
@@ -134,7 +134,7 @@ def _explain_failure(log: list[str], lines: list[str]) -> str:
     return ""
 
 
-def _format_test(case: SampleRequest, lines: list[str], failure: str) -> str:
+def _format_test(case: _SampleRequest, lines: list[str], failure: str) -> str:
     """Return the source of a generated test that sends a sample request and expects the output
     `lines`. If `failure` gives a reason, the test is marked xfail.
     """

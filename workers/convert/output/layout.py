@@ -20,8 +20,8 @@ from workers.convert.output.code import (
 )
 
 MAX_LINE_LENGTH: Final = 100
-MAX_ONE_LINE_CONDITION_LENGTH: Final = 84
-MAX_ELIF_BRANCHES: Final = 200  # Python compiles each `elif` by recursion
+_MAX_ONE_LINE_CONDITION_LENGTH: Final = 84
+_MAX_ELIF_BRANCHES: Final = 200  # Python compiles each `elif` by recursion
 _COMMENTED_OUT_CODE_PATTERN: Final = re.compile(
     r"[;{}]\s*$|^\w*(?:param|module)\b|^\$|^(?:if|else|exit|route|xlog)\b ?\("
 )
@@ -159,9 +159,9 @@ class PythonFunctionWriter:
         chain, part = [node], f"_part_{depth}"
         while len(rest := chain[-1].else_body) == 1 and isinstance(rest[0], IfNode):
             chain.append(rest[0])
-        self.lines += [f"{'    ' * depth}{part} = 0"] * (len(chain) > MAX_ELIF_BRANCHES)
+        self.lines += [f"{'    ' * depth}{part} = 0"] * (len(chain) > _MAX_ELIF_BRANCHES)
         for at, branch in enumerate(chain):
-            if at and not at % MAX_ELIF_BRANCHES:
+            if at and not at % _MAX_ELIF_BRANCHES:
                 lines = "else:", f"    {part} = {at}", f"if {part} != {at}:", "    pass"
                 self.lines += ["    " * depth + line for line in lines]
             self._write_comments(branch.comments if at else [], depth)
@@ -276,7 +276,7 @@ def _merge_nested_ifs(if_node: IfNode) -> IfNode:
     ):
         return if_node
     test = logical_and(if_node.test, inner.test)
-    if len(test.text) > MAX_ONE_LINE_CONDITION_LENGTH:
+    if len(test.text) > _MAX_ONE_LINE_CONDITION_LENGTH:
         return if_node
     return IfNode(test, inner.then_body, [], comments=if_node.comments + inner.comments)
 

@@ -93,7 +93,7 @@ class ReportCollector:
         return found
 
 
-SEVERITY_HEADINGS: Final = {
+_SEVERITY_HEADINGS: Final = {
     "safety": "security checks",
     "calls": "routing and message content",
     "records": "accounting, storage and events",
@@ -132,7 +132,7 @@ _PASSWORD_PATTERN: Final = re.compile(
     r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
 )
 _MARKDOWN_LINK_PATTERN: Final = re.compile(r"\[([^\[\]]+)\]\(([^()]+)\)")
-MAX_LINES_LISTED_PER_DIFFERENCE: Final = 8
+_MAX_LINES_LISTED_PER_DIFFERENCE: Final = 8
 
 
 def _format_known_differences(lines: list[SourceLine]) -> list[str]:
@@ -153,8 +153,8 @@ def _format_known_differences(lines: list[SourceLine]) -> list[str]:
         }
         if rows:
             locations = [lines[row].location for row in sorted(rows)]
-            more = len(locations) - MAX_LINES_LISTED_PER_DIFFERENCE
-            shown = ", ".join(locations[:MAX_LINES_LISTED_PER_DIFFERENCE])
+            more = len(locations) - _MAX_LINES_LISTED_PER_DIFFERENCE
+            shown = ", ".join(locations[:_MAX_LINES_LISTED_PER_DIFFERENCE])
             out += [f"  {shown} and {more} more" if more > 0 else f"  {shown}"]
             out += [f"      Old server: {old}.", f"      sipherd: {new}."]
     out = [_MARKDOWN_LINK_PATTERN.sub(r"\1 (docs/\2)", text).replace("`", "") for text in out]
@@ -173,7 +173,7 @@ def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: 
             for item in line_reports
             if item.report_entry[::2] == (VERDICT_NEEDS_DECISION, severity)
         ]
-        out += ["", f"For you to decide: {SEVERITY_HEADINGS[severity]}", ""] if found else []
+        out += ["", f"For you to decide: {_SEVERITY_HEADINGS[severity]}", ""] if found else []
         for line, entry in found:
             out += [f"  {line.location}  {entry.explanation}", f"      {line.text.strip()}"]
     active = [line for line, entry in line_reports if not entry.explanation.startswith("skipped: ")]

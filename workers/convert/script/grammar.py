@@ -23,7 +23,7 @@ from workers.convert.script.tokens import (
 )
 from workers.convert.tables.mappings import split_words
 
-ROUTE_KEYWORDS: Final = frozenset(
+_ROUTE_KEYWORDS: Final = frozenset(
     split_words(
         "request_route failure_route branch_route onreply_route reply_route onsend_route"
         " error_route local_route startup_route timer_route event_route route"
@@ -156,7 +156,7 @@ class RouteBlock:
     syntax_error: ScriptSyntaxError | None = None
 
 
-class ScriptParser:
+class _ScriptParser:
     """Recursive descent parser for route blocks, statements and expressions."""
 
     def __init__(self, source: TokenizedSource, is_kamailio: bool) -> None:
@@ -262,7 +262,7 @@ class ScriptParser:
                 return
             if (
                 token.text == "}"
-                and self.current_token.text in ROUTE_KEYWORDS
+                and self.current_token.text in _ROUTE_KEYWORDS
                 and self.peek().text in ("[", "{")
             ):
                 return
@@ -535,11 +535,11 @@ _TOP_LEVEL_KEYWORDS: Final = frozenset({"loadmodule", "modparam"})
 _SETTINGS_WITHOUT_EQUALS_SIGN: Final = ("loadpath", "mpath", "cfgengine")
 _OPERATOR_ALIASES: Final = {"or": "||", "and": "&&", "mod": "%"}
 _STATEMENT_PARSERS: Final = {
-    "if": ScriptParser._parse_if,
-    "while": ScriptParser._parse_while,
-    "for": ScriptParser._parse_for,
-    "switch": ScriptParser._parse_switch,
-    **dict.fromkeys(("exit", "return", "drop", "break"), ScriptParser._parse_jump),
+    "if": _ScriptParser._parse_if,
+    "while": _ScriptParser._parse_while,
+    "for": _ScriptParser._parse_for,
+    "switch": _ScriptParser._parse_switch,
+    **dict.fromkeys(("exit", "return", "drop", "break"), _ScriptParser._parse_jump),
 }
 
 
@@ -588,7 +588,7 @@ class ParsedScript:
 
     def __init__(self, source: TokenizedSource, is_kamailio: bool = False) -> None:
         self.source = source
-        self.parser = ScriptParser(source, is_kamailio)
+        self.parser = _ScriptParser(source, is_kamailio)
         self.blocks: list[RouteBlock] = []
         self.settings: list[GlobalSetting] = []
         self.unparsed_lines: list[tuple[int, int]] = []
@@ -600,7 +600,7 @@ class ParsedScript:
             token = parser.current_token
             if (
                 token.kind == WORD_TOKEN
-                and token.text in ROUTE_KEYWORDS
+                and token.text in _ROUTE_KEYWORDS
                 and parser.peek().text in ("[", "{")
             ):
                 try:
@@ -640,7 +640,7 @@ class ParsedScript:
         while parser.current_token.kind != END_TOKEN:
             now = parser.current_token
             if now.first_line > last.last_line and (
-                now.text in _TOP_LEVEL_KEYWORDS or now.text in ROUTE_KEYWORDS
+                now.text in _TOP_LEVEL_KEYWORDS or now.text in _ROUTE_KEYWORDS
             ):
                 break  # a closing parenthesis is missing
             if opened.text == "(":

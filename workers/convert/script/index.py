@@ -55,7 +55,7 @@ class IndexedCall(NamedTuple):
 
     def constant(self, index: int = 0) -> str | None:
         """Return an argument's text, or None if it is computed at run time."""
-        return None if contains_variable(self.argument(index)) else self.argument(index)
+        return None if _contains_variable(self.argument(index)) else self.argument(index)
 
 
 class IndexedAssignment(NamedTuple):
@@ -254,7 +254,7 @@ def _nested_statements(statements: list[Statement]) -> Iterator[Statement]:
         waiting += [inner for block in blocks for inner in block][::-1]
 
 
-def contains_variable(text: str) -> bool:
+def _contains_variable(text: str) -> bool:
     """Return True if a string contains a script variable."""
     return any(isinstance(part, Variable) for part in split_format_string(text))
 

@@ -13,7 +13,7 @@ from workers.convert.runtime.values import python_regex
 from workers.convert.script.reading import SourceLine, read_source_lines, uses_m4
 from workers.convert.script.tokens import MAX_DEFINE_DEPTH
 
-MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
+_MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
 MAX_LINES: Final = 200_000
 _COMPARISON_PATTERN: Final = re.compile(r"(\w+)\s*([=!<>]=|[<>])\s*(\w+|\"[^\"]*\"|'[^']*')")
 _IFEXP_OPERATORS: Final = {"==": eq, "!=": ne, "<": lt, "<=": le, ">": gt, ">=": ge}
@@ -236,7 +236,7 @@ class Preprocessor:
             advice = ": add it and convert again" if is_needed else " (optional)"
             self.notes.append(PreprocessorNote(line, is_needed, f"{name} was not found{advice}"))
             return
-        if depth == MAX_INCLUDE_DEPTH or len(self.active_and_skipped_lines) > MAX_LINES:
+        if depth == _MAX_INCLUDE_DEPTH or len(self.active_and_skipped_lines) > MAX_LINES:
             self._report(line, f"{name} includes itself, or too many files")
             return
         self.notes.append(PreprocessorNote(line, False, f"included {name}"))

@@ -10,13 +10,13 @@ from typing import Final, NamedTuple
 from proxy.errors import ConfigError
 
 MAX_SCRIPT_BYTES: Final = 16 * 1024 * 1024
-M4_MACRO_PATTERN: Final = re.compile(
+_M4_MACRO_PATTERN: Final = re.compile(
     r"^(?:dnl\b|changequote\(|include\(`|(?:define|ifelse|ifdef)\(`)", re.MULTILINE
 )
 _M4_LINE_MARKER_PATTERN: Final = re.compile(r'#line (\d+)(?: "(.*)")?')
 M4_TIMEOUT_S: Final = 20
 # disabled m4 builtins that have side effects
-UNSAFE_M4_BUILTINS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")
+_UNSAFE_M4_BUILTINS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")
 _BOOLEAN_BY_WORD: Final = {
     **dict.fromkeys(("yes", "on", "true", "enable"), "1"),
     **dict.fromkeys(("no", "off", "false", "disable"), "0"),
@@ -68,21 +68,21 @@ def read_source_lines(path: Path, root: Path) -> list[SourceLine]:
     """Return a file's lines, after m4 if needed, with the file name relative to `root`."""
     name = path.relative_to(root).as_posix() if path.is_relative_to(root) else str(path)
     text = read_script_text(path)
-    if M4_MACRO_PATTERN.search(text):
+    if _M4_MACRO_PATTERN.search(text):
         return _run_m4(path, name)
     return [SourceLine(name, number, item) for number, item in enumerate(text.split("\n"), 1)]
 
 
 def uses_m4(path: Path) -> bool:
     """Return True if a script contains m4 macros."""
-    return bool(M4_MACRO_PATTERN.search(read_script_text(path)))
+    return bool(_M4_MACRO_PATTERN.search(read_script_text(path)))
 
 
 def _run_m4(path: Path, name: str) -> list[SourceLine]:
     """Run m4 on a file and return the output lines with their original locations."""
     try:
         ran = subprocess.run(
-            ["m4", "-s", *(f"-U{name}" for name in UNSAFE_M4_BUILTINS), "--", path.name],
+            ["m4", "-s", *(f"-U{name}" for name in _UNSAFE_M4_BUILTINS), "--", path.name],
             cwd=path.parent,
             capture_output=True,
             timeout=M4_TIMEOUT_S,

@@ -30,7 +30,7 @@ _VARIABLE_UNCHANGED_AFTER_RELAY_PATTERN: Final = re.compile(
     r"\$(?:[ft][Uudn]|ft|[ro][Uud]|s[ip]|ci|ua|a[uUrdi]|Au|pr|proto|R[ip]|hdr\([\w-]+\))"
 )
 # early versions of Kamailio took a timer up to this value for seconds
-MAX_TM_TIMER_READ_AS_SECONDS: Final = 120
+_MAX_TM_TIMER_READ_AS_SECONDS: Final = 120
 
 
 class DispatcherEntry(NamedTuple):
@@ -52,7 +52,7 @@ def _convert_numeric_setting(builder: SettingsBuilder, name: str, value: str) ->
         math.inf if name.startswith("registrar.max_") else 0
     )
     is_in_milliseconds = name.startswith("tm.") and builder.is_kamailio
-    if is_in_milliseconds and number > MAX_TM_TIMER_READ_AS_SECONDS:
+    if is_in_milliseconds and number > _MAX_TM_TIMER_READ_AS_SECONDS:
         number = number / 1000 if name == "tm.fr_timer" else math.ceil(number / 1000)
     elif is_in_milliseconds:
         builder.report_setting_needs_review(
@@ -74,7 +74,7 @@ def _convert_database_url(builder: SettingsBuilder, name: str, value: str) -> No
     """Convert a database URL into `[storage] urls`, keeping its password out of the report."""
     url = re.sub(r"^\s*(?:\w+\s*=>|\d+\s+)", "", value).strip()  # the connection's name or number
     scheme, _, path = url.partition("://")
-    if path and scheme not in DATABASE_DEFAULT_PORTS:
+    if path and scheme not in _DATABASE_DEFAULT_PORTS:
         builder.report_setting_needs_review(f"{name}: {scheme} databases are not supported")
         return
     # The old servers do not decode escapes in a password.
@@ -105,7 +105,7 @@ def _convert_database_url(builder: SettingsBuilder, name: str, value: str) -> No
         builder.report_setting_needs_review(f"{name}: {text}", SEVERITY_RECORD_KEEPING)
 
 
-DATABASE_DEFAULT_PORTS: Final = {  # URL schemes and their default ports
+_DATABASE_DEFAULT_PORTS: Final = {  # URL schemes and their default ports
     **dict.fromkeys(("mysql", "mariadb"), 3306),
     **dict.fromkeys(("postgres", "postgresql"), 5432),
     **dict.fromkeys(("redis", "rediss"), 6379),
@@ -121,7 +121,7 @@ def _database_host_and_name(url: str) -> str:
         host, port = parts.hostname or "", parts.port
     except ValueError:
         return ""
-    if port not in (None, DATABASE_DEFAULT_PORTS[parts.scheme]):
+    if port not in (None, _DATABASE_DEFAULT_PORTS[parts.scheme]):
         host = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return host + parts.path if parts.path.strip("/") or "redis" in parts.scheme else ""
 

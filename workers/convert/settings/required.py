@@ -30,7 +30,7 @@ _COMPATIBILITY_SETTINGS: Final = {
     "[streams] udp_bytes = 0": r"\ntcp = ",
     "[streams] per_source = 131072": r"\n(?:# )?(?:tcp|tls|wss?) = ",
 }
-TIMER_C_S: Final = 181
+_TIMER_C_S: Final = 181
 
 
 def add_required_settings(
@@ -73,7 +73,7 @@ def add_required_settings(
     _track_only_created_dialogs(builder, policy)
     ring_seconds = builder.get_setting("routing", "answer_seconds")
     # Only Kamailio has a second limit, max_inv_lifetime.
-    if isinstance(ring_seconds, int) and ring_seconds >= TIMER_C_S and not builder.is_kamailio:
+    if isinstance(ring_seconds, int) and ring_seconds >= _TIMER_C_S and not builder.is_kamailio:
         builder.set_setting("[limits] timer_c_seconds", ring_seconds + 1, "above answer_seconds")
     text = policy + builder.render_toml("")
     for line, pattern in _COMPATIBILITY_SETTINGS.items():

@@ -365,7 +365,7 @@ only BLF is supported: see request.accept_subscription() | missing calls
 """
 
 # Loading one of these only makes functions, variables, transports or parameters available.
-MODULES_INERT_ON_LOAD: Final = """
+_MODULES_INERT_ON_LOAD: Final = """
 acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
 cfgutils corex counters db_flatstore db_http db_mongodb db_mysql db_postgres db_redis db_sqlite
 db_text debugger dialog dialplan dispatcher diversion domain drouting enum event_route event_routing
@@ -450,7 +450,7 @@ _NOTE_FOR_MODULE_INERT_ON_LOAD: Final = (
 )
 CONVERSION_RULE_BY_SETTING: Final = parse_name_mapping_table(
     f"{SETTING_TABLE_TEXT}{_NOTE_FOR_MODULE_INERT_ON_LOAD} | nothing\n"
-    f" {' '.join(f'{name}.so' for name in MODULES_INERT_ON_LOAD.split())}"
+    f" {' '.join(f'{name}.so' for name in _MODULES_INERT_ON_LOAD.split())}"
 )
 _WILDCARD_SETTING_NAMES: Final = [
     name for name in CONVERSION_RULE_BY_SETTING if "*" in name or "?" in name
