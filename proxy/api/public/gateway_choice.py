@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect
 from functools import partial
-from itertools import accumulate
 from typing import Final
 
 from proxy.core.context import WorkerContext
@@ -80,11 +78,24 @@ def _is_unresponsive(table: GatewayTable, gateway: Gateway) -> bool:
 
 def _round_robin_order(gateways: list[Gateway], turn: int) -> list[Gateway]:
     """Return `gateways` rotated for weighted round robin. The counter `turn` selects the first
-    gateway, and each gateway comes first in proportion to its weight.
+    gateway. Each gateway comes first in proportion to its weight, and its turns are spread out, so
+    that two gateways of weight 50 alternate.
     """
-    last_turns = list(accumulate(gateway.weight for gateway in gateways))
-    first = bisect(last_turns, turn % last_turns[-1]) if any(last_turns) else 0
-    return gateways[first:] + gateways[:first]
+    remaining_weight = sum(gateway.weight for gateway in gateways)
+    for index, gateway in enumerate(gateways):
+        if not remaining_weight:
+            break
+        # The gateway takes evenly spaced turns from those that the earlier gateways have left.
+        earlier_turns = _divide_rounding_up(turn * gateway.weight, remaining_weight)
+        if earlier_turns < _divide_rounding_up((turn + 1) * gateway.weight, remaining_weight):
+            return gateways[index:] + gateways[:index]
+        turn -= earlier_turns
+        remaining_weight -= gateway.weight
+    return gateways
+
+
+def _divide_rounding_up(dividend: int, divisor: int) -> int:
+    return (dividend + divisor - 1) // divisor
 
 
 def mark_gateway_down(worker: WorkerContext, name: str) -> None:

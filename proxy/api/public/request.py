@@ -245,7 +245,7 @@ class Request(RequestEditor):
             key: Requests with the same key get the same first gateway while it is up.
             resource: Count only this load_balancer resource.
             turn: A round-robin counter. If given, it overrides `key` and the set's order and
-                priorities. A gateway of weight N comes first for N values of the counter.
+                priorities. Each gateway comes first in proportion to its weight, without bursts.
             skip: Which gateways that are down or suspended to leave out: all that are
                 "unavailable", only "unresponsive" ones until pings succeed, or "none". The others
                 come last, such as one that has responded to calls with 503.

@@ -34,6 +34,26 @@ def test_round_robin_follows_the_weights(tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("weights", "first_gateways"),
+    [
+        ((50, 50), "abababab"),
+        ((9, 9, 9), "abcabcab"),
+        ((20, 0, 60), "acccaccc"),
+        ((30, 20), "aababaab"),
+    ],
+)
+def test_round_robin_spreads_each_gateways_turns(tmp_path, weights, first_gateways):
+    members = {
+        name: {"uri": f"sip:192.0.2.{ord(name)}", "weight": weight}
+        for name, weight in zip("abc", weights, strict=False)
+    }
+    handler = invite_handler(BODY.format(options="turn=int(request.uri.user)"))
+    kit = kit_for(tmp_path, handler, gateways={"carriers": {"members": members}})
+    firsts = [selected(kit, f"sip:{turn}@example.com")[0] for turn in range(8)]
+    assert "".join(firsts) == first_gateways
+
+
+@pytest.mark.parametrize(
     ("skip", "at_once", "when_trial_is_due"),
     [("unavailable", "b", "ab"), ("unresponsive", "b", "b"), ("none", "ba", "ab")],
 )
