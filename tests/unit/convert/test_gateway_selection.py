@@ -137,13 +137,13 @@ SOCKETS = "socket=udp:127.0.0.1:5060\nsocket=tcp:127.0.0.1:5060\n"
 
 
 @pytest.mark.parametrize(
-    ("row", "received", "sent", "transport"),  # as OpenSIPS 3.6 sends them, but for one remark
+    ("row", "received", "sent", "transport"),  # OpenSIPS 3.6 keeps the caller's transport
     [
         ("192.0.2.7:5062", ":5060;user=phone", ":5062;user=phone", "UDP"),
-        ("192.0.2.7:5062", ";transport=tcp", ":5062;transport=tcp", "TCP"),
+        ("192.0.2.7:5062", ";transport=tcp", ":5062", "UDP"),
         ("192.0.2.7;transport=tcp", ";user=phone", ";transport=tcp;user=phone", "TCP"),
         ("gw@192.0.2.7", ":5060;maddr=192.0.2.51;a=b", ";a=b", "UDP"),
-        ("192.0.2.7;transport=tcp", ";transport=udp", ";transport=udp", "UDP"),  # it sends both
+        ("192.0.2.7;transport=tcp", ";transport=udp", ";transport=tcp", "TCP"),
     ],
 )
 def test_opensips_routes_by_the_uri_from_ds_select_domain(tmp_path, row, received, sent, transport):
@@ -168,6 +168,48 @@ def test_call_limit_applies_while_the_uri_names_the_gateway(tmp_path, change, se
     kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": {"members": members}})
     assert "INVITE" in call(kit, "sip:1@127.0.0.1")
     assert second_call in call(kit, "sip:2@127.0.0.1")
+
+
+@pytest.mark.parametrize("select", ["ds_select_domain(1, 4)", "do_routing(0)"])
+@pytest.mark.parametrize(("params", "transport"), [("", "UDP"), (";transport=tcp", "TCP")])
+def test_request_uri_cannot_bypass_a_gateways_limit_or_transport(
+    tmp_path, select, params, transport
+):
+    uris = ["sip:1@127.0.0.1" + each for each in (";transport=tcp", ";TRANSPORT=udp", ":5099")]
+    uris += ["sip:1@127.0.0.1;%74ransport=ws", "sip:1@127.0.0.1;transport", "tel:1;transport=ws"]
+    gateways = {"members": {"a": {"uri": f"sip:192.0.2.7{params}", "calls": len(uris)}}}
+    text = SOCKETS + f"route {{ if ({select}) t_relay(); else send_reply(503); }}"
+    sets = {"dispatcher:1": gateways | {"keep_uri": True}, "dr_gateways": gateways}
+    kit = converted_kit(tmp_path, text, gateways=sets, routes={"": ["a"]})
+    for uri in uris:
+        invite = kit.request("INVITE", uri)[-1]
+        assert invite.destination.startswith("192.0.2.7:5060")
+        assert invite.header("Via").startswith(f"SIP/2.0/{transport} ")
+    for uri in uris:
+        assert "503" in call(kit, uri)
+
+
+@pytest.mark.parametrize("branch_route", ["", 't_on_branch("B");'])
+def test_maddr_does_not_override_the_checked_host_of_a_branch(tmp_path, branch_route):
+    text = f"""#!KAMAILIO
+        request_route {{
+            if ($rd != "192.0.2.7") exit;
+            append_branch(); $rU = "2"; {branch_route} t_relay();
+        }}
+        branch_route[B] {{ append_hf("X-Branch: 1\\r\\n"); }}"""
+    sent = converted_kit(tmp_path, text).request("INVITE", "sip:1@192.0.2.7;maddr=192.0.2.99")
+    assert [each.destination for each in sent if "INVITE" in each.line] == ["192.0.2.7:5060"] * 2
+
+
+def test_is_from_gw_skips_a_malformed_row(tmp_path):
+    text = ROUTE.format("if (is_from_gw(2)) send_reply(486); else send_reply(403);")
+    members = {"a": {"uri": "sip:192.0.2.7"}}
+    kit = converted_kit(tmp_path, text, gateways={"dr_gateways": {"members": members}})
+    kit.database.script(
+        "CREATE TABLE dr_gateways (address, type);"
+        "INSERT INTO dr_gateways VALUES ('192.0.2.70:50x', 2), ('SIP:192.0.2.7', 2)"
+    )
+    assert "486" in call(kit, "sip:1@127.0.0.1", source="192.0.2.7:5060")
 
 
 @pytest.mark.parametrize(

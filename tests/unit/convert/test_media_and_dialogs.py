@@ -233,6 +233,13 @@ def test_fixed_contact_still_works_if_the_call_is_record_routed(tmp_path, tracki
     assert [sent.destination for sent in kit.follow_up(answer, "BYE")] == ["192.0.2.7:5060"]
 
 
+def test_contact_alias_precedes_the_uri_headers(tmp_path):
+    kit = converted_kit(tmp_path, "#!KAMAILIO\nrequest_route { set_contact_alias(); t_relay(); }")
+    contact = {"Contact": "<sip:a?b@10.0.0.9?X=1>"}
+    invite = kit.request("INVITE", "sip:1@192.0.2.7", source="192.0.2.1:5062", headers=contact)[-1]
+    assert invite.header("Contact") == "<sip:a?b@10.0.0.9;alias=192.0.2.1~5062~1?X=1>"
+
+
 def test_flags_for_releasing_the_relay_are_not_reported(tmp_path):
     text = f"""{RELAY}route {{
         if (is_method("BYE")) rtpengine_manage("delete");

@@ -53,6 +53,8 @@ def convert(directory, head, main):
         (BRANCH_FLAG, 't_on_branch("b"); t_on_failure("f");', "failover branch", True),
         ("", "$var(r) = do_routing(1); if ($var(r) < -1) exit;", "no other codes", True),
         ("", "$var(r) = do_routing(1); if ($var(r) < 0) exit;", "no other codes", False),
+        (KAMAILIO, f"if (allow_trusted()) {REJECT}", "deny list", True),
+        (KAMAILIO, f"if (!allow_trusted()) {REJECT}", "deny list", False),
         (KAMAILIO + "use_dns_cache=off\n", "", "TTL", True),
         (KAMAILIO, f"if (!{PROXY_PASSWORD}) {CHALLENGE}", "401, but authorize() with 407", True),
         (KAMAILIO, f"if (!{PASSWORD}) {CHALLENGE}", "407, but authorize() with 401", True),

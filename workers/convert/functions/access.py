@@ -21,6 +21,7 @@ from workers.convert.language.assignments import (
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.idioms import find_unconverted_actions, is_called_conditionally
 from workers.convert.language.matching import build_method_test
+from workers.convert.language.outcomes import Outcome, outcome_of_result
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
     ROUTING_PHASE_REQUEST,
@@ -246,7 +247,11 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
         if argument_text(scope, call, at + 1):
             argument_code += f", {translate_argument_to_str(scope, call, at + 1).text}"
     code = f"request.check_source_address({argument_code})"
-    code = "await request.check_trusted()" if call.name == "allow_trusted" else code
+    if call.name == "allow_trusted":
+        code = "await request.check_trusted()"
+        if outcome_of_result(scope, call, True) is Outcome.REJECTS:
+            note = "this deny list lets every source pass while the query of `trusted` fails"
+            scope.add_report_note(note, SEVERITY_SECURITY)
     for at, wildcard, column in (2, "0", "port"), (3, "any", "transport"):
         if "source" not in call.name and argument_text(scope, call, at).lower() == wildcard:
             note = f"a row that has a {column} matches only requests with that {column}"

@@ -93,7 +93,7 @@ def _report_selection_by_two_modules(scope: TranslationScope, call: Call) -> Non
     }:
         scope.add_report_note(
             f"{call.name}() replaces the gateways that another module has selected:"
-            " failover, marks and attributes concern only the new ones"
+            " the earlier gateways can no longer be used for failover, marked down or read"
         )
     scope.add_request_facts(fact)
 

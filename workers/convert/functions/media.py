@@ -55,9 +55,11 @@ _SCRIPT_ANCHORS_MEDIA_FLAG: Final = "the policy calls anchor_media()"
 _SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG: Final = "a test of the body precedes anchor_media()"
 _SCRIPT_ANCHORS_LATE_OFFERS_FLAG: Final = "a reply route anchors late offers"
 _REJECTS_WITHOUT_RELAY_KEY: Final = "the script rejects a call that no media relay accepts"
-_OPTIONS_BEYOND_TRANSPORT_FLAG: Final = "a receiver's transport does not imply all media options"
+_NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG: Final = (
+    "a receiver's transport does not imply all media options"
+)
 _FIRST_OFFER_OPTION_FLAG_PREFIX: Final = "the initial INVITE may get the media option "
-_UNROUTED_METHOD_FLAG_PREFIX: Final = "relayed without Record-Route or Path: "
+_RELAYED_WITHOUT_RECORD_ROUTE_PREFIX: Final = "relayed without Record-Route or Path: "
 _STATE_CONTACT_HAS_PARAMETER: Final = "the original has added the source address as a parameter"
 _DIALOG_CREATING_METHODS: Final = frozenset({"INVITE", "SUBSCRIBE"})
 # The tests of `nat_test` in runtime/messages.py, by the bits of each module's own flags.
@@ -112,7 +114,7 @@ def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpressio
     methods = {
         method
         for method in needed & scope.flow_state.possible_sip_methods
-        if scope.is_variable_assigned(_UNROUTED_METHOD_FLAG_PREFIX + method)
+        if scope.is_variable_assigned(_RELAYED_WITHOUT_RECORD_ROUTE_PREFIX + method)
     }
     if not methods or call.name == "add_rcv_param":
         return scope.skip_statement(CONVERSION_BY_FUNCTION_NAME[call.name].sipherd_equivalent)
@@ -145,7 +147,7 @@ def handle_missing_route_headers(scope: TranslationScope) -> None:
     without_path &= state.request_types_with_fact(Fact.NAT_CONTACT_FIXED)
     is_register = "REGISTER" in state.restricted_to_request_types(without_path).possible_sip_methods
     for method in (*fixed, *["REGISTER"] * is_register):
-        set_script_wide_flag(scope, _UNROUTED_METHOD_FLAG_PREFIX + method)
+        set_script_wide_flag(scope, _RELAYED_WITHOUT_RECORD_ROUTE_PREFIX + method)
     if "REGISTER" in methods_with(_STATE_CONTACT_HAS_PARAMETER, without_path):
         scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
     elif is_register and _may_accept_connections(scope):
@@ -213,7 +215,7 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
         name != "callee" or value == "srtp" for each in choices for name, value in each.items()
     )
     if is_beyond_transport:
-        set_script_wide_flag(scope, _OPTIONS_BEYOND_TRANSPORT_FLAG)
+        set_script_wide_flag(scope, _NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG)
     if is_end or not is_first_offer:
         return _skip_relay_call_for_subsequent_sdp(scope, call, set().union(*choices))
     set_script_wide_flag(scope, _SCRIPT_ANCHORS_MEDIA_FLAG)
@@ -284,7 +286,7 @@ def _skip_relay_call_for_subsequent_sdp(
     ):
         is_skipped = scope.is_variable_assigned(_SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG)
         if "offer" in call.name or ("manage" in call.name and is_skipped):
-            if scope.is_variable_assigned(_OPTIONS_BEYOND_TRANSPORT_FLAG):
+            if scope.is_variable_assigned(_NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG):
                 text = "for a late offer, call anchor_media() for an INVITE without SDP"
                 scope.add_report_note(text)
             else:
@@ -317,7 +319,7 @@ def emit_anchor_media_for_late_offer(scope: TranslationScope) -> None:
 
 def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:
     number = as_int(translate_argument(scope, call.arguments[0])).text
-    set_script_wide_flag(scope, _OPTIONS_BEYOND_TRANSPORT_FLAG)
+    set_script_wide_flag(scope, _NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG)
     scope.emit_line(f"media_options(request, relay_set={number})")
     return TRUE_LITERAL
 

@@ -140,4 +140,4 @@ def _adapt_body_to_server(body: str) -> str | None:
         return None
     body = body.replace("request: sipherd.Request", "request: sipherd.Server")
     body = _REQUEST_IDENTIFIER_PATTERN.sub(lambda match: match[1] or "server", body)
-    return "    server = with_values(server)\n" * ("values" in attributes) + body
+    return "    server = server_with_script_variables(server)\n" * ("values" in attributes) + body

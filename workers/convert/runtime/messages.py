@@ -186,7 +186,7 @@ def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: i
         hosts += [message.via_host] * bool(tests & 4) + [source.host] * bool(tests & 32)
         hosts += re.findall(r"(?m)^c=IN IP4 ([0-9.]+)", message.text) if tests & 8 else []
     private = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/29")
-    prefixes = ("10.", "172.", "192.168.", "100.", "192.0.0.")  # they spare most of the slow tests
+    prefixes = ("10.", "172.", "192.168.", "100.", "192.0.0.")  # a cheap filter before is_within()
     for address in hosts:
         if address.startswith(prefixes) and is_within(address, *private):
             return True
@@ -244,7 +244,7 @@ def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
 
 def anchor_media(request: sipherd.Request, per_branch: bool = False, **options: Any) -> None:
     """Implement `rtpengine_offer()`. The caller keeps the media profile that it offers, and without
-    `callee=`, a WebRTC offer stays one.
+    `callee=`, a WebRTC offer is forwarded as WebRTC.
 
     If the parallel branches (`per_branch`) ask for different profiles, each branch's transport
     decides between WebRTC and plain RTP.
@@ -267,7 +267,8 @@ def fix_nated_contact(message: Any, as_alias: bool = False) -> None:
     """Write the source address into Contact, as its host and port or as the parameter `alias`.
     Kamailio changes only the first Contact.
 
-    A party on a connection keeps its host and port, because sipherd finds the connection by them.
+    The host and port stay unchanged if the message arrived over TCP, TLS or WebSocket, because
+    sipherd uses them to find the connection.
     """
     if (source := message.source) is None or (source.transport != "udp" and not as_alias):
         return
@@ -281,7 +282,8 @@ def fix_nated_contact(message: Any, as_alias: bool = False) -> None:
             if as_alias:
                 protocol = ("udp", "tcp", "tls", "sctp", "ws", "wss").index(source.transport) + 1
                 alias = f";alias={'~'.join(str(source).rsplit(':', 1))}~{protocol}"
-                new = uri.removesuffix(alias) + alias
+                address = re.sub(r"^((?:[^@]*@)?[^?]*).*", r"\1", uri)  # up to "?headers"
+                new = address.removesuffix(alias) + alias + uri[len(address) :]
             value = value.replace(uri, new if "<" in value or not as_alias else f"<{new}>")
         message.headers.append("Contact", value)
 

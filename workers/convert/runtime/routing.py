@@ -106,13 +106,18 @@ def change_host(request: sipherd.Request, text: str, port: int | None = None) ->
 
 def append_uri_params(uri: str, source: sipherd.Uri) -> str:
     """Return `uri` followed by the parameters of `source`, except `maddr`, with which the caller
-    would choose the destination. Of two different transports, the original uses the last. sipherd
-    rejects such a URI, so the first is removed.
+    would choose the destination. If both have a `transport`, only that of `source` is kept: the
+    original uses the last one in a URI, and sipherd rejects a URI with two different ones.
     """
     if transport := source.params.get("transport"):
         uri = re.sub(rf"(?i);transport=(?!{re.escape(transport)}(?:;|$))[^;]*", "", uri)
     params = (uri_part(str(source), "params") or "").split(";")
     return ";".join([uri, *(each for each in params if not re.match("(?i)maddr=|$", each))])
+
+
+def remove_uri_param(uri: sipherd.Uri, name: str) -> sipherd.Uri:
+    """Return `uri` without the URI parameter `name`."""
+    return sipherd.Uri(re.sub(rf"(?i);{name}(?:=[^;?]*)?(?=[;?]|$)(?!.*@)", "", str(uri)))
 
 
 def has_received(contact: sipherd.Target) -> bool:
@@ -222,6 +227,13 @@ def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
     return targets
 
 
+def ignores_maddr(request: sipherd.Request, uri: sipherd.Uri) -> bool:
+    """Return True if `uri` has a `maddr` that sipherd would follow, but Kamailio ignores. The
+    caller could use it to bypass the script's check of the host.
+    """
+    return IS_KAMAILIO and "maddr" in uri.params and not (request.in_dialog or request.has_route)
+
+
 def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = None) -> Any:
     """Implement `t_relay()`, whose address argument `next_hop` applies to all branches. If the
     destination is a gateway, the request is only sent once the returned object is awaited.
@@ -232,7 +244,11 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
     if options and request.method != "INVITE":  # fr_timer limits the whole transaction
         options = options | {"timeout": options.get("response_timeout")}
     if isinstance(destination, sipherd.Target) or targets or "branches" in values:
-        return request.relay(targets or take_targets(request), next_hop=next_hop, **options)
+        targets = targets or take_targets(request)
+        for target in targets:
+            if not (target.next_hop or target.aor) and ignores_maddr(request, target.uri):
+                target.next_hop = remove_uri_param(target.uri, "maddr")
+        return request.relay(targets, next_hop=next_hop, **options)
     if USES_RELAY_TO and not destination and "uri_gateway" in values:
         destination = gateway_in_uri(request)
     # Only relay_to() applies a gateway's limits and credentials, and marks it down after failures.
@@ -241,9 +257,8 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
         resource = values.get("resource", "") if values.get("destination") else ""
         return request.relay_to(destination, resource=resource, **options)
     next_hop = next_hop or getattr(destination, "uri", destination) or None
-    is_routed_by_uri = not (next_hop or request.in_dialog or request.has_route)
-    if IS_KAMAILIO and is_routed_by_uri and "maddr" in request.uri.params:  # Kamailio ignores it
-        next_hop = re.sub(r"(?i);maddr=[^;@]*(?!.*@)", "", str(request.uri))
+    if not next_hop and ignores_maddr(request, request.uri):
+        next_hop = str(remove_uri_param(request.uri, "maddr"))
     return request.relay(next_hop=next_hop, socket=socket, **options)
 
 
@@ -420,7 +435,8 @@ def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
     request.values["uri_gateway"] = gateway
     if IS_KAMAILIO:  # it also replaces the parameters
         request.uri = gateway.uri.replace(user=request.uri.user)
-    else:  # the gateway's parameters come before the received ones
+    else:  # the received parameters follow, but the caller must not choose the transport
+        request.uri = remove_uri_param(request.uri, "transport")
         change_host(request, re.sub(r"^\w+:(?:.*@)?", "", str(gateway.uri)))
     if isinstance(request.values.get("destination"), sipherd.Target):  # from an earlier lookup()
         target = current_target(request)
@@ -435,8 +451,9 @@ def gateway_in_uri(request: sipherd.Request) -> sipherd.Gateway | None:
     gateway: sipherd.Gateway | None = request.values.get("uri_gateway")
     if gateway is None or request.has_route:
         return None
+    default_port = port_of(gateway.uri.replace(port=0))  # the caller's scheme does not count
     selected, current = (
-        (uri.host, port_of(uri), uri.params.get("transport", "udp").lower())
+        (uri.host, uri.port or default_port, uri.params.get("transport", "udp").lower())
         for uri in (gateway.uri, request.uri)
     )
     return gateway if selected == current else None
@@ -459,6 +476,7 @@ def use_next_gateway(request: sipherd.Request, keeps_params: bool = True) -> boo
         return False
     gateway = request.values["gateway"]
     uri = gateway.uri.replace(user=gateway.prefix + dialled.user[gateway.strip :])
+    dialled = remove_uri_param(dialled, "transport")  # the gateway's URI decides
     request.uri = append_uri_params(str(uri), dialled) if keeps_params else uri
     return True
 
@@ -480,7 +498,10 @@ async def is_gateway_of_type(
     statement = "SELECT address FROM dr_gateways WHERE type = :type AND address LIKE :host"
     query = request.sql_query(statement, type=gateway_type, host=f"%{gateway.uri.host}%")
     for row in checked(request, await query).rows:  # several gateways may share the address
-        uri = sipherd.Uri(re.sub("^(?!sips?:)", "sip:", row["address"]))
+        try:
+            uri = sipherd.Uri(re.sub("(?i)^(?!sips?:)", "sip:", row["address"]))
+        except ValueError:  # a malformed row is not a gateway
+            continue
         if uri.host == gateway.uri.host and (not port or port_of(uri) in (1, port)):
             return True
     return False

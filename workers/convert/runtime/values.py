@@ -135,7 +135,7 @@ def set_var(request: sipherd.Request, name: str, value: Any) -> None:
     request.values[name] = worker_variables()[name] = value
 
 
-def with_values(server: sipherd.Server) -> Any:
+def server_with_script_variables(server: sipherd.Server) -> Any:
     """Return a stand-in for `server` with a `values` dict for the variables of a timer route."""
     methods = {name: getattr(server, name) for name in dir(server) if name[0] != "_"}
     return types.SimpleNamespace(**methods, values={})
