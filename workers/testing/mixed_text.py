@@ -11,13 +11,13 @@ import ast
 import marshal
 import operator
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
 from workers.settings.policy_script import (
     RoutingScript,
     compile_script,
-    load_policy,
     read_script_source,
     run_script,
 )
@@ -137,13 +137,24 @@ def load_policy_with_bytes_str_checks(path: Path) -> tuple[RoutingScript, BytesS
     API), run-time checks are compiled in that report where it mixes bytes with str. Any other
     policy is loaded unchanged.
     """
-    compile_script(path)  # raises ConfigError for an unreadable file or a syntax error
+    try:
+        source = read_script_source(path)
+    except (OSError, ValueError):
+        source = b""  # compile_script() fails too, and explains why
+    code, has_checks = _compile_with_checks(path, source)
     checker = BytesStrMixChecker(path)
-    tree = ast.parse(read_script_source(path))
+    preset = {_BYTES_STR_CHECKER_GLOBAL_NAME: checker} if has_checks else None
+    return run_script(code, path, preset), checker
+
+
+@lru_cache(maxsize=4)  # each test loads the same policy, which may have thousands of lines
+def _compile_with_checks(path: Path, source: str | bytes) -> tuple[bytes, bool]:
+    """Return a policy's marshalled code, and True if bytes/str checks were added to it."""
+    code = compile_script(path)  # raises ConfigError for an unreadable file or a syntax error
+    tree = ast.parse(source)
     functions = [item for item in tree.body if isinstance(item, ast.AsyncFunctionDef)]
     if not any(item.name == "on_request" and not item.decorator_list for item in functions):
-        return load_policy(path), checker
+        return code, False
     _BytesStrCheckInserter().visit(tree)
     ast.fix_missing_locations(tree)
-    code = marshal.dumps(compile(tree, str(path), "exec", dont_inherit=True))
-    return run_script(code, path, {_BYTES_STR_CHECKER_GLOBAL_NAME: checker}), checker
+    return marshal.dumps(compile(tree, str(path), "exec", dont_inherit=True)), True
