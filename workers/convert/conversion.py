@@ -29,7 +29,7 @@ from workers.convert.output.report import (
     format_report,
     summarize_verdicts,
 )
-from workers.convert.script.grammar import ParsedScript, RouteBlock
+from workers.convert.script.grammar import ParsedScript, RouteBlock, Statement
 from workers.convert.script.index import ScriptIndex, expression_text
 from workers.convert.script.preprocessor import Preprocessor, unmet_ifdef_conditions
 from workers.convert.script.tokens import TokenizedSource
@@ -104,17 +104,19 @@ def _names_used_by_unconverted_code(
     }
     statements = (each for block in parsed.blocks for each in walk_statements(block.body, {}))
     waiting = [each for each in statements if each.first_line in rows]
-    remaining = unconverted_blocks
-    while True:
-        for call in (call for each in waiting for call in called_functions(each)):
-            texts = {expression_text(each, parsed.source.defines) for each in call.arguments}
+    unused_bodies: dict[str, list[Statement]] = {}  # by route name
+    for block in unconverted_blocks:
+        is_run = block.name in names or not _runs_only_if_named(block)
+        body = waiting if is_run else unused_bodies.setdefault(block.name, [])
+        body.extend(walk_statements(block.body, {}))
+    while waiting:
+        for call in called_functions(waiting.pop()):
             takes_number = call.name.startswith(("route", "t_on_"))
-            names.update(text for text in texts if takes_number or not text.isdigit())
-        run = [each for each in remaining if each.name in names or not _runs_only_if_named(each)]
-        if not run:
-            return names
-        remaining = [each for each in remaining if each not in run]
-        waiting = [each for block in run for each in walk_statements(block.body, {})]
+            for text in (expression_text(each, parsed.source.defines) for each in call.arguments):
+                if takes_number or not text.isdigit():
+                    names.add(text)
+                    waiting += unused_bodies.pop(text, [])
+    return names
 
 
 def _list_problems_without_script_line(settings: SettingsBuilder, policy: str) -> list[str]:

@@ -38,7 +38,7 @@ REFUSAL = """\
         return
 """
 METHOD_CHECK = """\
-    if not request.method.isupper():
+    if not request.method.isupper() and is_known_method(request.method):
         request.reply(501)
         return
 """

@@ -15,6 +15,9 @@ STRIP_ALL = '$var(f) = "codec-strip-all codec-transcode-PCMA"'
 PASSWORD = 'pv_www_authenticate("$fd", "secret", "0")'
 PROXY_PASSWORD = PASSWORD.replace("www", "proxy")
 CHALLENGE = '{ auth_challenge("$fd", "0"); exit; }'
+AUTHENTICATE = f'if (!auth_check("$td", "subscriber", "1")) {CHALLENGE}'
+SAVE = 'save("location"); exit;'
+NONCE_COUNT = 'loadmodule "auth.so"\nmodparam("auth", "nonce_count", 1)\n'
 REGISTER_ONLY = 'if (!is_method("REGISTER")) exit;'
 CDR_FIELD = "$acc_extra(a) = $fu;"
 ACCOUNT = 'do_accounting("log");'
@@ -55,6 +58,11 @@ def convert(directory, head, main):
         ("", "$var(r) = do_routing(1); if ($var(r) < 0) exit;", "no other codes", False),
         (KAMAILIO, f"if (allow_trusted()) {REJECT}", "deny list", True),
         (KAMAILIO, f"if (!allow_trusted()) {REJECT}", "deny list", False),
+        (KAMAILIO, f"if (to_uri == myself) {{ {AUTHENTICATE} }} {SAVE}", "every REGISTER", True),
+        (KAMAILIO, f"if (to_uri != myself) {{ {SAVE} }} {AUTHENTICATE}", "every REGISTER", True),
+        (KAMAILIO, f'if (is_method("REGISTER")) {{ {AUTHENTICATE} {SAVE} }}', "every REG", False),
+        (KAMAILIO, f'if (is_method("INVITE")) {{ {AUTHENTICATE} }} {SAVE}', "every REG", False),
+        (KAMAILIO + NONCE_COUNT + 'route[A] { www_authorize("a" ; }\n', "", "nonce_count", True),
         (KAMAILIO + "use_dns_cache=off\n", "", "TTL", True),
         (KAMAILIO, f"if (!{PROXY_PASSWORD}) {CHALLENGE}", "401, but authorize() with 407", True),
         (KAMAILIO, f"if (!{PASSWORD}) {CHALLENGE}", "407, but authorize() with 401", True),

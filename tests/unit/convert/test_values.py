@@ -9,6 +9,7 @@ import pytest
 
 from sipherd import SqlResult
 from tests.support.convert.conversion import convert_text, lint_errors
+from workers.convert.output.report import VERDICT_CONVERTED, VERDICT_NOTHING_TO_DO
 from workers.convert.runtime.values import column
 from workers.testing.policy_kit import PolicyKit, credentials
 
@@ -117,6 +118,53 @@ def test_method_in_lower_case_cannot_bypass_a_method_test(tmp_path):
     script = 'if (is_method("INVITE")) { sl_send_reply("403", "No"); exit; } t_relay();'
     (response,) = run(tmp_path, KAMAILIO, script).request("invite", "sip:100@192.0.2.50")
     assert response.line.startswith("501")
+
+
+def test_extension_method_in_mixed_case_is_relayed(tmp_path):
+    script = 'if (is_method("INVITE")) { sl_send_reply("403", "No"); exit; } t_relay();'
+    sent = run(tmp_path, KAMAILIO, script).request("X-Ping", "sip:100@192.0.2.50")
+    assert sent[-1].line == "X-Ping sip:100@192.0.2.50"
+
+
+def test_tested_extension_method_cannot_bypass_its_test(tmp_path):
+    script = 'if (is_method("KDMQ")) { sl_send_reply("403", "No"); exit; } t_relay();'
+    (response,) = run(tmp_path, KAMAILIO, script).request("kdmq", "sip:100@192.0.2.50")
+    assert response.line.startswith("501")
+
+
+@pytest.mark.parametrize(
+    ("method", "value", "outcome"),
+    [
+        ("MESSAGE", "2026-01-02 03:04:05", "200 Done"),
+        ("MESSAGE", "", "200 Failed"),
+        ("BYE", "1 OR 1", "200 Failed"),
+        ("MESSAGE", "1 OR 1", "500 Server Internal Error"),
+    ],
+)
+def test_unquoted_sql_variable_that_is_not_a_number(tmp_path, method, value, outcome):
+    script = f"""$var(start) = "{value}"; if ($rU == "1") $var(start) = $fU;
+        if (sql_query("db", "INSERT INTO calls VALUES (abs($var(start)))"))
+            sl_send_reply("200", "Done");
+        else sl_send_reply("200", "Failed");"""
+    convert_text(tmp_path, KAMAILIO % ("", script), "old.cfg")
+    assert lint_errors(tmp_path) == []
+    kit = PolicyKit(settings=tmp_path / "sipherd.toml")
+    kit.database.script("CREATE TABLE calls (start CHECK (start > 1700000000))")
+    assert kit.request(method, "sip:100@127.0.0.1")[-1].line == outcome
+
+
+@pytest.mark.parametrize(
+    ("setting", "is_carried_over"),
+    [
+        ('"usrloc", "db_mode", 2', False),
+        ('"htable", "htable", "unused=>size=4"', False),
+        ('"htable", "htable", "used=>size=4"', True),
+    ],
+)
+def test_only_settings_in_the_output_count_as_carried_over(tmp_path, setting, is_carried_over):
+    script = KAMAILIO % (f"modparam({setting})", '$sht(used=>a) = 1; save("location");')
+    entry = convert_text(tmp_path, script, "old.cfg").line_reports[2].report_entry
+    assert entry.verdict == (VERDICT_CONVERTED if is_carried_over else VERDICT_NOTHING_TO_DO)
 
 
 @pytest.mark.parametrize(("head", "is_guessed"), [("", True), ("#!KAMAILIO", False)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from workers.convert.functions.messages import set_script_wide_flag
 from workers.convert.functions.passwords import password_argument, realm_argument
 from workers.convert.functions.shared_tables import declare_shared_table
 from workers.convert.language.arguments import (
@@ -55,6 +56,7 @@ _MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
 _MAX_FLOOD_SAMPLING_SECONDS: Final = 60  # the limit of [flood] sampling_time_unit
 _MAX_RATE_LIMIT_PIPES: Final = 65_536  # the limit of [ratelimit] capacity
 _AUTHORIZED_BY: Final = "the last authentication was of the kind "  # the prefix of a fact
+_AUTHENTICATES_REGISTER_FLAG: Final = "the script authenticates some REGISTER requests"
 _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE: Final = "test reply.source for the source of a response"
 
 
@@ -85,9 +87,27 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.return_code = AUTH_FAILURE_RETURN_CODE
     scope.add_request_facts(
         _AUTHORIZED_BY + _challenge_kind(call),
-        removed=scope.flow_state.facts_with_prefix(_AUTHORIZED_BY),
+        removed=[*scope.flow_state.facts_with_prefix(_AUTHORIZED_BY), Fact.NOT_AUTHENTICATED],
     )
+    if "REGISTER" in scope.flow_state.possible_sip_methods:
+        set_script_wide_flag(scope, _AUTHENTICATES_REGISTER_FLAG)
     return IS_AUTHENTICATED_EXPRESSION
+
+
+def report_unauthenticated_save(scope: TranslationScope) -> None:
+    """Report a `save()` that a REGISTER can reach without the script's authentication."""
+    state = scope.flow_state
+    unchecked = state.restricted_to_request_types(
+        state.request_types_with_fact(Fact.NOT_AUTHENTICATED)
+    )
+    if "REGISTER" in unchecked.possible_sip_methods and scope.is_variable_assigned(
+        _AUTHENTICATES_REGISTER_FLAG
+    ):
+        text = (
+            "authenticate every REGISTER: one for user@OWN-ADDRESS, or without use_domain for any"
+            " domain, registers the local user of that name"
+        )
+        scope.add_report_note(text, SEVERITY_SECURITY)
 
 
 def report_ignored_message_edits(scope: TranslationScope, call: Call) -> None:

@@ -151,7 +151,9 @@ def _build_python_call_for_sql(statement: str, values: dict[str, str]) -> str:
     """
     method = "sql_query" if _SQL_READ_PATTERN.match(statement) else "sql_execute"
     arguments = [quote_python_string(statement), *map("=".join, values.items())]
-    return f"request.{method}({', '.join(arguments)}, timeout={SQL_TIMEOUT_SECONDS})"
+    code = f"request.{method}({', '.join(arguments)}, timeout={SQL_TIMEOUT_SECONDS})"
+    has_unquoted_text = any(value.startswith("sql_number(") for value in values.values())
+    return f"start_sql(request, lambda: {code})" if has_unquoted_text else code
 
 
 def build_python_await_for_sql(statement: str, values: dict[str, str]) -> str:

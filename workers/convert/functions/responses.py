@@ -9,6 +9,7 @@ from proxy.constants import reason_phrase
 from workers.convert.functions.access import (
     report_ignored_auth_failure,
     report_ignored_message_edits,
+    report_unauthenticated_save,
 )
 from workers.convert.functions.dialogs import build_registrar_save_call
 from workers.convert.functions.messages import translate_header_lines
@@ -173,6 +174,7 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.constants["[registrar] path_mode"] = f'"{mode}"'
     report_ignored_message_edits(scope, call)
     report_ignored_auth_failure(scope)
+    report_unauthenticated_save(scope)
     code = build_registrar_save_call(scope)
     if not is_silent:
         scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])

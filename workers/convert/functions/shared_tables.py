@@ -36,7 +36,7 @@ class _TableEntryExpressions(NamedTuple):
     is_expiry_reset_on_write: bool
 
 
-def _policy_table_name(name: str) -> str:
+def policy_table_name(name: str) -> str:
     """Return the name of the `[tables.NAME]` section for a table of the script."""
     return re.sub(r"[^\w-]+", "_", name.strip(), flags=re.ASCII)[:32]
 
@@ -48,7 +48,7 @@ def declare_shared_table(
     Its entries expire after `seconds`, or never if that is 0. `may_grow` means that the script
     computes keys, whether it writes the entries itself or an operator does.
     """
-    name = _policy_table_name(name)
+    name = policy_table_name(name)
     if may_grow:
         scope.constants[f"[tables.{name}] capacity"] = str(_GROWING_TABLE_CAPACITY)
     scope.constants[f"[tables.{name}] seconds"] = str(seconds)

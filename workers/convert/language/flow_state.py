@@ -53,6 +53,7 @@ class Fact(StrEnum):
     PRELOADED_ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
     NOT_RECORD_ROUTED = "the script has neither record-routed the request nor hidden its topology"
     PATH_HEADER_NOT_ADDED = "the script has not added a Path header"
+    NOT_AUTHENTICATED = "the script has not checked the credentials"
     DIALOG_TRACKED = "the policy tracks the call, and so record-routes it"
     NEXT_HOP_FROM_LOOSE_ROUTE = "loose_route() has made a further Route the next hop"
     IN_DEFAULT_REPLY_ROUTE = "the default reply route runs, or has called this route"
@@ -181,6 +182,7 @@ REQUEST_ARRIVAL_STATE: Final = FlowState(
                     Fact.PRELOADED_ROUTE_UNCHECKED,
                     Fact.NOT_RECORD_ROUTED,
                     Fact.PATH_HEADER_NOT_ADDED,
+                    Fact.NOT_AUTHENTICATED,
                 }
             ),
             IN_DIALOG_REQUESTS_MASK >> 1,

@@ -9,6 +9,7 @@ visible is stored as a list of all its values.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final
 
 from workers.convert.language.scope import (
@@ -41,6 +42,7 @@ from workers.convert.output.code import (
     str_literal,
     with_default,
 )
+from workers.convert.script.index import ScriptIndex
 from workers.convert.script.variable_syntax import ParsedVariable
 
 ZERO_LITERAL: Final = PythonExpression("0", INT_TYPE)
@@ -226,15 +228,20 @@ def read_script_variable(
     return code
 
 
+@lru_cache(8)
+def _assigned_names(script: ScriptIndex, variable_class: str) -> frozenset[str]:
+    """Return the lower-case names of the variables of this class that the script assigns."""
+    assignments = script.assignments(variable_class)
+    return frozenset(script_variable_name(each.variable).lower() for each in assignments)
+
+
 def _may_be_set_outside_converted_code(scope: TranslationScope, variable: ParsedVariable) -> bool:
     """Return True if a script variable may get a value from a module or from unconverted code.
 
     Calls of unconverted functions are ignored, because the conversion report lists them anyway.
     """
-    name, assignments = script_variable_name(variable), scope.script.assignments
-    assigned = {
-        script_variable_name(each.variable).lower() for each in assignments(variable.variable_class)
-    }
+    name = script_variable_name(variable)
+    assigned = _assigned_names(scope.script, variable.variable_class)
     if variable.variable_class == "xavp" or name.lower() in assigned:
         return True
     by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or scope.script.calls("lookup_domain")

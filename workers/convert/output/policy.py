@@ -10,6 +10,7 @@ from typing import Final
 
 from proxy.sip.uri import escape_user
 from workers.convert.functions.relays import default_relay_options
+from workers.convert.language.flow_state import TRACKED_SIP_METHODS
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
@@ -144,9 +145,8 @@ class PolicyBuilder:
             )
         if "request.method" in text and re.search(r"relay\w*\(", text):
             # The old servers take "invite" for INVITE, so it must not bypass a test of the method.
-            main.code_nodes.insert(
-                0, _build_conditional_exit("not request.method.isupper()", "request.reply(501)")
-            )
+            test = f"not request.method.isupper() and {self._build_known_method_test(text)}"
+            main.code_nodes.insert(0, _build_conditional_exit(test, "request.reply(501)"))
         # A script that never record-routes does not expect the in-dialog requests of tracked calls.
         expects_dialogs = self.translator.script.calls_matching(
             "loose_route.*|record_route.*|topology_hiding.*|match_dialog"
@@ -158,6 +158,18 @@ class PolicyBuilder:
             )
         if self.translator.is_modparam_enabled("force_rport"):
             main.code_nodes.insert(0, SimpleStatementNode("request.force_rport()"))
+
+    def _build_known_method_test(self, code: str) -> str:
+        """Return code that is true for any spelling of a standard method, or of an extension method
+        that the script names and the generated `code` has in upper case.
+        """
+        script = self.translator.script
+        texts = [*script.strings, *(call.argument() for call in script.calls("is_method"))]
+        names = {name for text in texts for name in re.findall(r"[\w.!%*+`'~-]+", text.upper())}
+        tests = " ".join(re.findall(r"request\.method.*", code))
+        tested = sorted(n for n in names.difference(TRACKED_SIP_METHODS) if f'"{n}"' in tests)
+        extensions = "".join(f', "{name}"' for name in tested if name.isupper())
+        return f"is_known_method(request.method{extensions})"
 
     def main_body_with_nested_routes(self) -> str:
         """Return the body of the main route's function, with the routes that it calls defined

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+import types
 import urllib.parse
 from typing import TYPE_CHECKING, Any
 
@@ -75,6 +76,36 @@ def consume_credentials(request: sipherd.Request) -> None:
         for line in lines:
             if f'realm="{user.realm}"' not in line:
                 request.headers.append(name, line)
+
+
+def is_known_method(method: str, *extensions: str) -> bool:
+    """Return True if `method`, ignoring case, is a standard SIP method or one of `extensions`."""
+    standard = (
+        "INVITE|ACK|CANCEL|BYE|REGISTER|OPTIONS|MESSAGE|SUBSCRIBE|NOTIFY|PUBLISH|UPDATE|INFO"
+        "|REFER|PRACK"
+    )
+    return bool(re.fullmatch(standard, method.upper())) or method.upper() in extensions
+
+
+def start_sql(request: sipherd.Server, start: Any) -> Any:
+    """Call `start`, which starts an SQL statement with unquoted variables, and return its awaitable
+    result. An empty variable makes the statement fail, as in the original. Other text that is not
+    a number raises ValueError, so that it cannot pass a blocklist, except for a BYE.
+    """
+    try:
+        return start()
+    except (SyntaxError, ValueError) as error:
+        if isinstance(error, ValueError) and getattr(request, "method", "") != "BYE":
+            raise
+        request.log(f"an SQL statement is skipped: {error}", level="warning")
+        return as_awaitable(sipherd.SqlResult(failure=str(error)))
+
+
+@types.coroutine
+def as_awaitable(value: Any) -> Any:
+    """Return an object that gives `value` when awaited. Unlike a coroutine, it may be discarded."""
+    yield from ()
+    return value
 
 
 def checked(request: sipherd.Server, result: Any) -> Any:

@@ -9,6 +9,7 @@ import functools
 import ipaddress
 import json
 import re
+import time
 import types
 import urllib.parse
 from typing import TYPE_CHECKING, Any
@@ -533,9 +534,13 @@ def parse_network(text: str) -> Any:
 
 
 def sql_number(value: Any) -> int | float | None:
-    """Convert a value to a number for use as an SQL parameter; raise ValueError if it is not
-    one.
+    """Convert a value to a number for use as an SQL parameter. A DATETIME becomes a Unix time, as
+    which the original reads it. Raise SyntaxError for "", and ValueError for any other text.
     """
+    if value == "":
+        raise SyntaxError("an unquoted variable is empty")
+    if date := re.fullmatch(r"([0-9-]{10})[ T]([0-9:]{8})(\.[0-9]+)?", str(value)):
+        return int(time.mktime(time.strptime(f"{date[1]} {date[2]}", "%Y-%m-%d %H:%M:%S")))
     if value is not None and not re.fullmatch(r"[+-]?[0-9]+(\.[0-9]+)?", str(value)):
         raise ValueError(f"{value!r} is not a number, and must not become part of an SQL statement")
     return float(value) if "." in str(value) else to_int(value)

@@ -75,6 +75,7 @@ class ScriptIndex:
 
     Attributes:
         modules: The names of the loaded modules, without directory and ".so".
+        is_complete: False if a route has a syntax error, so that its calls are missing.
         has_myself: True if a route has the keyword `myself`.
         strings: The string literals in the routes, except log messages and the regular expressions
             of `=~` and `!~`.
@@ -84,6 +85,7 @@ class ScriptIndex:
     def __init__(self, parsed: ParsedScript) -> None:
         self.defines = parsed.source.defines
         self.modules: set[str] = set()
+        self.is_complete = not any(route.syntax_error for route in parsed.blocks)
         self.has_myself = False
         self.strings: list[str] = []
         self.patterns: list[str] = []

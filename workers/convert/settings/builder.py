@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from workers.convert.functions.shared_tables import policy_table_name
 from workers.convert.language.scope import (
     SCRIPT_PROPERTY_IS_KAMAILIO,
     SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
@@ -136,7 +137,7 @@ class SettingsBuilder:
         """Return why a module or parameter needs no decision of its own; "" if it may need one."""
         module = name.partition(".")[0] if "." in name else ""
         functions = FUNCTIONS_BY_PASSIVE_MODULE.get(module)
-        if functions and not self._uses_any(functions):
+        if functions and self.script.is_complete and not self._uses_any(functions):
             return f"no route calls a function of {module}"
         for loading in (f"{module.partition('_')[0]}.so", f"{module}.so"):  # presence_xml too
             is_other = loading != name and loading in self.script_setting_values
@@ -243,7 +244,9 @@ class SettingsBuilder:
             self.current_toml_setting_name = text
             verdict_count = len(self.report.verdicts_with_line_ranges)
             SETTING_CONVERTER_BY_CONVERSION_KIND[mode](self, name, value)
-            target = re.fullmatch(r"\[(?!listen)(\w+)\] (\w+)(?: = .*)?", text)
+            if mode == "tables":
+                text = f"[tables.{policy_table_name(value.partition('=>')[0])}] seconds"
+            target = re.fullmatch(r"\[(?!listen)(\w+|tables\.[\w-]+)\] (\w+)(?: = .*)?", text)
             if target and verdict_count == len(self.report.verdicts_with_line_ranges):
                 self._carried_over.append((self.current_script_setting, target[1], target[2]))
 
@@ -256,6 +259,15 @@ class SettingsBuilder:
             if self.get_setting(section, key) in (None, []):
                 self.current_script_setting = line
                 self.report_setting_has_no_effect(f"it gives no value for [{section}] {key}")
+
+    def report_overridden_setting(self, section: str, key: str, reason: str) -> None:
+        """Correct the verdict of each line that was carried over to a setting which has since got
+        another value.
+        """
+        for line, *setting in self._carried_over:
+            if setting == [section, key]:
+                self.current_script_setting = line
+                self.report_setting_has_no_effect(reason)
 
     def _is_flag_set(self, flag: str) -> bool:
         arguments = (call.constant() for call in self.script.calls("setflag"))

@@ -241,6 +241,7 @@ def _disable_storage_in_kamailio_tables(builder: SettingsBuilder) -> list[str]:
         if builder.get_setting(section, key) not in (None, off) and not is_in_redis:
             note, setting = f"Kamailio's table {table} is not written", f"[{section}] {key}"
             builder.set_setting(setting, off, note)
+            builder.report_overridden_setting(section, key, f"{note}, so {setting} is {off}")
             remarks.append(
                 f"{note}, so {setting} is {off}: see docs/migrate.md#kamailios-database."
             )
