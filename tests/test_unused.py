@@ -57,6 +57,7 @@ USED_ELSEWHERE = {
         "retransmission_count", "shard_count", "start_time", "times_opened",
         "hashes_computed_over_secrets", "set_fingerprint", "sockets_to_watch", "used_nc_bitmap",
         "version_counter", "versions_by_aor", "via_span", "written_at_ms", "publish_rows",
+        "load_policy",
     },
 }
 # fmt: on
