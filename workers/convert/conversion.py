@@ -13,7 +13,6 @@ from proxy.errors import SipherdError
 from workers.convert.language.idioms import (
     called_functions,
     severity_of_unconverted_route,
-    walk_statements,
 )
 from workers.convert.language.passes import translate_routes
 from workers.convert.language.timers import build_periodic_functions, find_periodic_routes
@@ -32,6 +31,7 @@ from workers.convert.output.report import (
 from workers.convert.script.grammar import ParsedScript, RouteBlock, Statement
 from workers.convert.script.index import ScriptIndex, expression_text
 from workers.convert.script.preprocessor import Preprocessor, unmet_ifdef_conditions
+from workers.convert.script.statements import nested_statements
 from workers.convert.script.tokens import TokenizedSource
 from workers.convert.settings.builder import SettingsBuilder
 from workers.convert.settings.required import add_required_settings
@@ -102,13 +102,13 @@ def _names_used_by_unconverted_code(
         if setting.first_line in rows and "route" in " ".join(setting.values)
         for word in re.findall(r"[A-Za-z_][\w-]*", setting.values[-1])
     }
-    statements = (each for block in parsed.blocks for each in walk_statements(block.body, {}))
+    statements = (each for block in parsed.blocks for each in nested_statements(block.body))
     waiting = [each for each in statements if each.first_line in rows]
     unused_bodies: dict[str, list[Statement]] = {}  # by route name
     for block in unconverted_blocks:
         is_run = block.name in names or not _runs_only_if_named(block)
         body = waiting if is_run else unused_bodies.setdefault(block.name, [])
-        body.extend(walk_statements(block.body, {}))
+        body.extend(nested_statements(block.body))
     while waiting:
         for call in called_functions(waiting.pop()):
             takes_number = call.name.startswith(("route", "t_on_"))

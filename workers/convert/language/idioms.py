@@ -24,6 +24,7 @@ from workers.convert.script.grammar import (
     walk_expression,
 )
 from workers.convert.script.index import LOG_FUNCTIONS
+from workers.convert.script.statements import child_statements
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
@@ -112,13 +113,12 @@ def walk_statements(
             waiting += reversed(current.then_body if is_taken else current.else_body)
             continue
         yield current
-        blocks = [getattr(current, name, []) for name in ("then_body", "else_body", "body")]
-        blocks += [body for _, body in getattr(current, "cases", ())]
+        inner = child_statements(current)
         for call in called_functions(current):
             if (key := (call.name, first_argument(call))) in routes and key not in seen:
                 seen.add(key)
-                blocks.append(routes[key].body)
-        waiting += [inner for block in blocks for inner in block][::-1]
+                inner += routes[key].body
+        waiting += reversed(inner)
 
 
 def find_unconverted_actions(

@@ -8,7 +8,7 @@ from typing import Final
 
 from workers.convert.language.conditions import DEFAULT_UNREACHABLE_CODE_REASON
 from workers.convert.language.flow_state import REQUEST_ARRIVAL_STATE, FlowState
-from workers.convert.language.idioms import called_functions, first_argument, walk_statements
+from workers.convert.language.idioms import called_functions, first_argument
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
@@ -31,6 +31,7 @@ from workers.convert.output.report import (
 from workers.convert.script.grammar import RouteBlock, WhileStatement
 from workers.convert.script.index import ScriptIndex
 from workers.convert.script.reading import SourceLine
+from workers.convert.script.statements import nested_statements
 
 _MAX_PASSES: Final = 30
 # passes after which a route's entry facts can only grow
@@ -91,7 +92,7 @@ def _routes_that_may_run_repeatedly(blocks: list[RouteBlock]) -> set[str]:
     """Return the routes that may run more than once for a request."""
     calls = []
     for block in blocks:
-        statements = [*walk_statements(block.body, {})]
+        statements = [*nested_statements(block.body)]
         has_loop = any(isinstance(statement, WhileStatement) for statement in statements)
         calls += [
             (f"{block.route_type}[{block.name}]", f"route[{first_argument(call)}]")

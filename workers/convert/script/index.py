@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from workers.convert.script.grammar import (
@@ -20,6 +20,7 @@ from workers.convert.script.grammar import (
     Variable,
     format_expression,
 )
+from workers.convert.script.statements import nested_statements
 from workers.convert.script.tokens import NUMBER_TOKEN, STRING_TOKEN, unquote_string_literal
 from workers.convert.script.variable_syntax import (
     ParsedVariable,
@@ -96,7 +97,7 @@ class ScriptIndex:
         for setting in parsed.settings:
             self._add_setting(setting)
         for route in parsed.blocks:
-            for statement in _nested_statements(route.body):
+            for statement in nested_statements(route.body):
                 self._add_statement(statement, route)
 
     def calls(self, *names: str) -> list[IndexedCall]:
@@ -244,16 +245,6 @@ def _variable_key(variable: ParsedVariable) -> tuple[str, str]:
     """Return a key that all spellings of a variable share; Kamailio may ignore an AVP's case."""
     is_avp = variable.variable_class == "avp"
     return variable.variable_class, variable.argument.lower() if is_avp else variable.argument
-
-
-def _nested_statements(statements: list[Statement]) -> Iterator[Statement]:
-    """Yield the statements and those in their blocks, in script order."""
-    waiting = statements[::-1]
-    while waiting:
-        yield (current := waiting.pop())
-        blocks = [getattr(current, name, []) for name in ("then_body", "else_body", "body")]
-        blocks += [body for _, body in getattr(current, "cases", ())]
-        waiting += [inner for block in blocks for inner in block][::-1]
 
 
 def _contains_variable(text: str) -> bool:

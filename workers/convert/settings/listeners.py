@@ -6,8 +6,8 @@ import ipaddress
 import re
 from typing import TYPE_CHECKING, Final
 
-from workers.convert.language.idioms import walk_statements
 from workers.convert.script.grammar import format_expression
+from workers.convert.script.statements import nested_statements
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
     SEVERITY_ROUTING,
@@ -202,7 +202,7 @@ def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str)
     Without such a test, the listeners are converted only if they all have the same port.
     """
     route = next((call.route for call in builder.script.calls("ws_handle_handshake")), None)
-    statements = walk_statements(route.body if route else [], {})
+    statements = nested_statements(route.body if route else [])
     conditions = (format_expression(each.test) for each in statements if hasattr(each, "test"))
     tests = re.findall(r'\$Rp != "?(\w+)', " ".join(conditions).partition("ws_handle_handshake")[0])
     ports = {builder.resolve_defines(port) for port in tests}
