@@ -15,6 +15,7 @@ from workers.convert.language.idioms import (
     severity_of_unconverted_route,
 )
 from workers.convert.language.passes import translate_routes
+from workers.convert.language.scope import SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT
 from workers.convert.language.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.output.policy import PolicyBuilder
 from workers.convert.output.report import (
@@ -219,7 +220,7 @@ def _convert(
     remarks += [NOTE_SQL_LIMITS] * (".sql_query(" in policy)
     remarks += [NOTE_NO_LISTEN_ADDRESS] * (not settings.listeners)
     remarks += add_required_settings(settings, policy, translator.constants)
-    sends_bye = _SCRIPT_SENDS_TIMEOUT_BYE_MARKER in translator.constants
+    sends_bye = SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT in translator.constants
     if settings.get_setting("dialog", "enabled") and not sends_bye:
         remarks.append(NOTE_MAXIMUM_CALL_DURATION)
     line_reports = _collect_line_reports(preprocessor, report, source)
@@ -252,7 +253,6 @@ NOTE_MAXIMUM_CALL_DURATION: Final = (
     "Changed: a call ends with BYEs after [dialog] default_timeout (12 hours unless set)."
     " The original left it up."
 )
-_SCRIPT_SENDS_TIMEOUT_BYE_MARKER: Final = "the script ends calls at their timeout"
 
 NOTE_SQL_LIMITS: Final = (
     "Changed: an SQL query that takes over 2 to 3 s or has over 200 rows fails, and its request"

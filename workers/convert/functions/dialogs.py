@@ -31,6 +31,7 @@ from workers.convert.language.scope import (
     ROUTING_PHASE_REQUEST,
     SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
     SCRIPT_PROPERTY_EXTRA_CDR_FIELDS,
+    SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT,
     OperandNeedsStatementError,
     TranslationScope,
 )
@@ -394,9 +395,9 @@ def _report_bye_at_dialog_timeout(scope: TranslationScope, is_chosen: bool) -> N
     sends_bye &= not scope.is_variable_assigned(_SCRIPT_RELAYS_WITHOUT_BYE)
     values = [each.text for each in scope.script.assignments_to("$dlg_ctx(timeout_bye)")]
     if sends_bye or scope.is_modparam_enabled("dialog.send_bye") or (values and "0" not in values):
-        scope.constants["the script ends calls at their timeout"] = ""
+        scope.constants[SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT] = ""
         return
-    scope.constants.pop("the script ends calls at their timeout", None)  # from an earlier pass
+    scope.constants.pop(SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT, None)  # from an earlier pass
     if is_chosen:
         scope.add_report_note("sipherd hangs up at the dialog timeout, but the original did not")
 

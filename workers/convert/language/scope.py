@@ -82,6 +82,7 @@ SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY = (
 )
 SCRIPT_PROPERTY_DISPATCHES_BY_WEIGHT = "ds_select_dst() shares calls by the weights of the gateways"
 SCRIPT_PROPERTY_USES_DISPATCHER_FILE = "the sets of dispatcher come from a file, not from a table"
+SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT = "the script ends calls at their timeout"
 SCRIPT_PROPERTY_EXTRA_CDR_FIELDS = "the extra CDR fields, as name=variable"
 SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE = "the script looks at the Route of new requests"
 

@@ -189,7 +189,7 @@ class RouteTranslator(TranslationScope):
         is_open = not self.is_kamailio and self.script.is_before_opensips_3_1() is None
         if not is_open or Fact.REQUEST_RELAYED not in self.current_function.added_request_facts:
             return
-        assumed = "before" if self.script.parameter_values("listen") else "since"
+        assumed = "before" if self.script.is_treated_as_before_opensips_3_1() else "since"
         text = (
             "before OpenSIPS 3.1, this route starts with the last attempt's Request-URI, and since"
             f" then with the received one. The policy works as {assumed} 3.1: see IS_OLD_OPENSIPS"

@@ -104,15 +104,13 @@ class PolicyBuilder:
     def _build_constants(self, has_failure_routes: bool) -> dict[str, str]:
         """Return the source of each constant that the policy and its helpers may use, by name."""
         scope, script = self.translator, self.translator.script
-        is_old = script.is_before_opensips_3_1()
         # Without these features, a gateway from dispatcher.list is only a next hop that is pinged.
         needs_gateway_state = script.calls("ds_mark_dst", "uac_auth") or script.loads(
             "load_balancer", "drouting", "lcr"
         )
         switches = {
             "IS_KAMAILIO": scope.is_kamailio,
-            "IS_OLD_OPENSIPS": not scope.is_kamailio
-            and (script.parameter_values("listen") if is_old is None else is_old),
+            "IS_OLD_OPENSIPS": not scope.is_kamailio and script.is_treated_as_before_opensips_3_1(),
             "HAS_ESCAPES": _has_needless_escapes(script),
             "IS_DOMAIN_IN_AOR": scope.is_modparam_enabled("usrloc.use_domain"),
             "STORES_RECEIVED": script.calls("fix_nated_register"),

@@ -125,6 +125,13 @@ class ScriptIndex:
                 return is_old
         return None
 
+    def is_treated_as_before_opensips_3_1(self) -> bool:
+        """Return True if the policy follows OpenSIPS before 3.1. If the script does not prove its
+        version, the older setting name `listen` decides.
+        """
+        is_old = self.is_before_opensips_3_1()
+        return bool(self.parameter_values("listen")) if is_old is None else is_old
+
     def reads(self, *variable_classes: str, with_logs: bool = True) -> list[ParsedVariable]:
         """Return the distinct variables of these classes, such as "avp" or "rU", that occur in an
         expression, a string, or another variable's name, index or transformation. Without
