@@ -38,7 +38,7 @@ from workers.testing.fake_worker import Sent
 
 
 def time_out_without_peer(node: Node, state: int = PEERS_RESYNC_PENDING) -> tuple[Sent, Sent]:
-    """Let a phone ring until its timeout without the peer; return the INVITE and the CANCEL."""
+    """Time out a ringing call while the peer is unreachable; return its INVITE and CANCEL."""
     invite = node.ring("bob")
     node.cluster.set_peer_sync_state(state)
     sent = node.advance(20.2)
