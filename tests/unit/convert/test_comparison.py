@@ -76,6 +76,15 @@ def test_peers_complete_a_call(tmp_path, options, steps):
     assert play(tmp_path, "request.relay()", scenario) == steps.split(", ")
 
 
+def test_caller_sends_in_dialog_requests_to_its_outbound_proxy(tmp_path):
+    policy = "import sipherd\n@sipherd.on_every_request\nasync def relay(r): r.relay()\n"
+    (tmp_path / "routing.py").write_text(policy)
+    player = ScenarioPlayer(KitNetwork(PolicyKit(tmp_path / "routing.py")), "example.com")
+    direct = Scenario("", "INVITE", BOB)
+    assert "in-dialog ACK" not in dict(player.play(direct))
+    assert "in-dialog ACK" in dict(player.play(direct._replace(outbound_proxy=True)))
+
+
 def test_caller_responds_to_one_challenge_only(tmp_path):
     handler = "await request.authorize() and request.relay()"
     steps = ["MESSAGE", "MESSAGE with credentials", "200 to MESSAGE"]

@@ -79,6 +79,8 @@ class Scenario(NamedTuple):
     in_dialog_requests: Sequence[str] = ("BYE",)
     transport: str = "udp"
     password: str = TEST_USER_PASSWORD
+    source_ip: str = ""  # by default, that of the caller's phone
+    outbound_proxy: bool = False  # in-dialog requests go to the server even without Record-Route
 
 
 # what a peer sent, and what the server sent as a result
@@ -116,9 +118,8 @@ class ScenarioPlayer:
     def play(self, scenario: Scenario) -> list[ScenarioStep]:
         """Play a scenario until no peer has anything left to send, and return its steps."""
         self.scenario, self.scenario_number, self.cseq = scenario, self.scenario_number + 1, 0
-        self.flow = TransportFlow(
-            scenario.transport, (PHONE_HOSTS[scenario.caller], SIP_PORT), self.network.server
-        )
+        source = scenario.source_ip or PHONE_HOSTS[scenario.caller], SIP_PORT
+        self.flow = TransportFlow(scenario.transport, source, self.network.server)
         self.queue: deque[tuple[str, TransportFlow, bytes]] = deque()
         self.branches: dict[
             bytes, CapturedMessage | None
@@ -264,7 +265,7 @@ class ScenarioPlayer:
 
     def _send_in_dialog(self, name: str) -> None:
         """Send an in-dialog request, such as BYE, to the server under test. Send nothing if the
-        dialog's route set and Contact bypass that server.
+        dialog's route set and Contact bypass that server, unless it is the outbound proxy.
         """
         assert self.answer is not None
         is_callee, _, method = name.rpartition(":")
@@ -276,7 +277,7 @@ class ScenarioPlayer:
         if is_callee:
             flow, routes, parties = self.answer[0].flow, routes[::-1], parties[::-1]
         target = re.sub(r"^.*?<|>.*", "", _header_value(learned, "Contact"))
-        if not routes and flow.server[0] not in target:
+        if not (routes or flow.server[0] in target or self.scenario.outbound_proxy):
             return
         self.cseq += method != "ACK"
         lines = [f"{method} {target} SIP/2.0", self._build_via_header(flow), "Max-Forwards: 70"]
