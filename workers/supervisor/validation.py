@@ -81,6 +81,8 @@ class ValidationProcess:
         """Kill the validation process if it is running."""
         if self._pid and self._exit_status is None:
             self.system_calls.kill(self._pid, signal.SIGKILL)
+            # Exiting takes CPU time, and until then the process holds the sockets and the lock.
+            self.system_calls.restore_normal_priority(self._pid)
 
 
 def _read_output_lines(output_fd: int) -> list[str]:

@@ -22,7 +22,10 @@ EVENT_HISTORY_FILE: Final = "history.ring"
 DAILY_STATS_FILE: Final = "day.json"  # statistics of the last 24 hours
 TRACED_MESSAGES_FILE: Final = "messages.ring"  # traced messages for the status page
 WEBHOOK_OUTBOX_FILE: Final = "webhook.ring"  # events queued for `[webhook] url`
-RUNTIME_DIR_LOCK_TIMEOUT_S: Final = 2.0  # time for the children of a killed supervisor to exit
+RUNTIME_DIR_LOCK_TIMEOUT_S: Final = 2.0  # time for a killed supervisor to exit
+# Its children hold the lock until they have exited too. On a busy machine that can take seconds,
+# above all for the validation process of a reload, which runs at idle priority.
+_ORPHAN_EXIT_TIMEOUT_S: Final = 30.0
 
 
 class RuntimeDirInUse(ShmError):
@@ -54,7 +57,7 @@ def lock_runtime_dir(directory: Path) -> int:
             f"{directory} contains files of another user, probably from a start as root: fix their "
             "owner with `chown -R`."
         ) from None
-    deadline = time.monotonic() + RUNTIME_DIR_LOCK_TIMEOUT_S
+    started_at = time.monotonic()
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -64,7 +67,9 @@ def lock_runtime_dir(directory: Path) -> int:
             if error.errno not in {errno.EAGAIN, errno.EACCES}:
                 os.close(fd)
                 raise ShmError(f"{path} cannot be locked: {error.strerror}.") from None
-            if time.monotonic() > deadline:
+            has_owner_exited = owner.isdigit() and not Path("/proc", owner).exists()
+            timeout_s = _ORPHAN_EXIT_TIMEOUT_S if has_owner_exited else RUNTIME_DIR_LOCK_TIMEOUT_S
+            if time.monotonic() > started_at + timeout_s:
                 os.close(fd)
                 raise RuntimeDirInUse(
                     f"{directory} is in use by another sipherd (PID {owner})."

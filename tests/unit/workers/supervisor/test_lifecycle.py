@@ -133,7 +133,9 @@ class RecordedSupervisor(System):
         self.fork, machine.fork = machine.fork, self.record_fork  # type: ignore[method-assign]
         self.kill, machine.kill = machine.kill, self.record_kill  # type: ignore[method-assign]
         self.end, machine.end = machine.end, self.record_exit  # type: ignore[method-assign]
-        machine.restore_normal_priority = lambda pid: self.record("hurry", self.title(pid))  # type: ignore[method-assign]
+        machine.restore_normal_priority = lambda pid: self.record(
+            "normal priority for", self.title(pid)
+        )  # type: ignore[method-assign]
         resources.log_output.sink.reopen = lambda: "" if self.installed_version else "No space left"
 
     def record(self, *items: object) -> None:

@@ -476,6 +476,16 @@ def test_runtime_directory_is_locked_exclusively(tmp_path, monkeypatch):
     os.close(lock_runtime_dir(tmp_path))
 
 
+def test_start_waits_for_the_children_of_an_exited_supervisor(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "RUNTIME_DIR_LOCK_TIMEOUT_S", 0.0)
+    lock_of_child = lock_runtime_dir(tmp_path)
+    (tmp_path / LOCK_FILE).write_text("999999999999\n")
+    monkeypatch.setattr(module.time, "sleep", lambda _: os.close(lock_of_child))
+    lock = lock_runtime_dir(tmp_path)
+    assert supervisor_pid(tmp_path) == os.getpid()
+    os.close(lock)
+
+
 def test_a_file_system_without_locks_is_not_taken_for_another_server(tmp_path, monkeypatch):
     def refuse(*_: int) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
