@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+DIALOG_FORMING_METHODS: Final = ("INVITE", "SUBSCRIBE", "REFER")
 SIP_PORT: Final = 5060  # §19.1.2
 SIPS_PORT: Final = 5061
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from proxy.constants import CAPABILITY_HEADERS, SIP_PORT, reason_phrase
+from proxy.constants import CAPABILITY_HEADERS, DIALOG_FORMING_METHODS, SIP_PORT, reason_phrase
 from proxy.core import history
 from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
 from proxy.core.context import WorkerContext
@@ -47,7 +47,7 @@ from proxy.limits.counters import (
 )
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address, parse_address
-from proxy.sip.header_ids import PROXY_REQUIRE, REPLACES, ROUTE
+from proxy.sip.header_ids import PROXY_REQUIRE, RECORD_ROUTE, REPLACES, ROUTE
 from proxy.sip.message import Message
 from proxy.sip.patching import build_response, via_matches_source
 from proxy.sip.scanner import is_stateless_request
@@ -705,8 +705,14 @@ class ServerRequest(PolicyRunner):
         tag = worker.branch_and_route_signer.local_to_tag(self.message) if status > 100 else b""
         via = self.relay_state.top_via or None
         source = self.source if via is None else None
+        copies_record_route = (  # RFC 3261 §12.1.1
+            100 < status < 300
+            and self.message.has(RECORD_ROUTE)
+            and self.method in DIALOG_FORMING_METHODS
+            and b"\nrecord-route:" not in b"\n" + headers.lower()  # the policy has copied it
+        )
         datagram = build_response(
-            self.message, status, reason, tag, headers, body, via, False, source
+            self.message, status, reason, tag, headers, body, via, copies_record_route, source
         )
         if self.relay_state.topology_hiding_state is not None:
             datagram = get_topology_filter(worker).rewrite_local_response(

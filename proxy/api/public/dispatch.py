@@ -14,11 +14,11 @@ import cython
 from proxy.api.public.reply import wrap_reply
 from proxy.api.public.request import transfer_call, wrap_request
 from proxy.api.request import Request as InternalRequest
+from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.errors import BadMessage
 from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.sip.header_ids import ROUTE
 
-DIALOG_FORMING_METHODS = ("INVITE", "SUBSCRIBE", "REFER")
 ANY_METHOD = "*"  # the key of a handler for all methods that have none of their own
 
 

@@ -10,7 +10,6 @@ from proxy.api.branch_hook import BranchHandler
 from proxy.api.public.decorators import HandlerRegistration
 from proxy.api.public.dispatch import (
     ANY_METHOD,
-    DIALOG_FORMING_METHODS,
     Dispatcher,
     InitialRequestHandler,
     SingleHandlerDispatcher,
@@ -19,6 +18,7 @@ from proxy.api.public.records import Event
 from proxy.api.public.request import wrap_request
 from proxy.api.public.server import wrap_server
 from proxy.api.public.values import decode_text, wrap_branch
+from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.errors import ConfigError
 from proxy.registrar.lookup import Target
 

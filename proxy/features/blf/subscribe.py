@@ -19,7 +19,7 @@ from proxy.limits.counters import SUBSCRIPTIONS_REFUSED
 from proxy.registrar.binding import Binding
 from proxy.registrar.lookup import has_live_binding
 from proxy.sip.address import Address
-from proxy.sip.header_ids import EVENT, EXPIRES, RECORD_ROUTE
+from proxy.sip.header_ids import EVENT, EXPIRES
 from proxy.sip.message import Message
 from proxy.sip.uri import aor_key, parse_uri, unescape_user
 from proxy.subscriptions import subscriptions as subscription_fields
@@ -79,11 +79,8 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
             _reject_subscription(request, aor, error)
             return True
     local_hostport = request.worker.server_identity.contact_address(request.listener, b"")
-    lines = [
-        b"Expires: %d\r\nContact: <sip:%b@%b>\r\n" % (seconds, request.uri.user, local_hostport)
-    ]
-    lines += [b"Record-Route: %b\r\n" % value for value in message.values(RECORD_ROUTE)]
-    request.reply(200, headers=b"".join(lines))
+    contact = b"Contact: <sip:%b@%b>\r\n" % (request.uri.user, local_hostport)
+    request.reply(200, headers=b"Expires: %d\r\n" % seconds + contact)
     return True
 
 

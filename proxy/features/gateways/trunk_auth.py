@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.core.branch import Branch, replace_response_with_503
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import increase_cseq
@@ -35,7 +36,6 @@ from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 
 # these create a dialog, so later CSeq numbers follow
-_DIALOG_CREATING_METHODS = ("INVITE", "SUBSCRIBE", "REFER")
 
 
 def is_challenged(gateway: Gateway, branch: Branch) -> bool:
@@ -98,7 +98,7 @@ class TrunkAuthentication:
         if dialog is not None and dialog.callee_leg_offset >= 0:
             return _allocate_retry_cseq(dialog, message.cseq) or message.cseq
         is_last = message.to_tag and message.method == "BYE"
-        is_standalone = not message.to_tag and message.method not in _DIALOG_CREATING_METHODS
+        is_standalone = not message.to_tag and message.method not in DIALOG_FORMING_METHODS
         has_dialog = dialog is not None
         return message.cseq + self.digest_client.challenge_count * bool(
             is_last or is_standalone or has_dialog
