@@ -14,7 +14,6 @@ from tests.support.convert.oracle.converted import KitNetwork
 from workers.convert.compare import isolated_network
 from workers.convert.compare.comparison import (
     ServerComparisonPlan,
-    _example_number,
     build_comparison_plan,
     compare_servers,
     prepare_original_script,
@@ -137,31 +136,10 @@ def test_missing_message_or_step_is_a_difference():
     assert find_differences([step], [step, ("timer", [])]) == ["+after timer:"]
 
 
-@pytest.mark.parametrize(
-    ("pattern", "number"),
-    [
-        ("^00[1-9]", "001"),
-        ("^\\+49[0-9]{3}$", "+49000"),
-        ("^(0|00)49", "049"),
-        ("^0.+", "01"),
-        ("^[^0]\\d*", ""),
-        ("^0\\d{3}$", "0111"),
-        ("^9?1$", "91"),
-        ("^a b$", ""),
-        ("^(1(2|3))4", "124"),
-        ("^5{2,4}#", "55#"),
-        ("^[*]1", ""),
-        ("^+49", ""),
-    ],
-)
-def test_example_number_is_derived_from_a_pattern(pattern, number):
-    assert _example_number(pattern) == number
-
-
 def plan_of(directory: Path, script: str) -> ServerComparisonPlan:
     file = directory / "kamailio.cfg"
     file.write_text(script)
-    return build_comparison_plan(convert_script(file, {}), Preprocessor(file, {}).lines)
+    return build_comparison_plan(convert_script(file, {}), Preprocessor(file, {}))
 
 
 def test_plan_covers_the_numbers_methods_and_addresses_of_the_script(tmp_path):
@@ -177,6 +155,7 @@ modparam("dispatcher", "list_file", "gateways")
 request_route {
     if ($rU == "100" || $rU =~ "^00" || $rU =~ "^00" || $rU =~ "^(a b)" || $rU == "*9") exit;
     if (is_method("SUBSCRIBE|INFO|INVITE|INFO")) exit;
+    if ($si == "10.1.0.1" || $si == "224.0.0.1") exit;
     $du = "sip:10.1.0.7:5080";
     t_relay();
 }
@@ -187,13 +166,14 @@ request_route {
         *("10.1.0.5:5060", "10.1.0.1:5060", "10.1.0.1:5070", "10.1.0.7:5060", "10.1.0.7:5080")
     ]
     names = [scenario.name for scenario in plan.scenarios]
-    assert names[-8:-3] == ["call to 100", "call to 00", "call to *9", "INFO", "SUBSCRIBE"]
+    numbers = [f"INVITE $rU={number}" for number in ("100", "00", "*9")]
+    assert sorted(names[-9:-3]) == sorted([*numbers, "INFO", "INVITE", "SUBSCRIBE"])
 
 
 def test_plan_size_is_limited(tmp_path):
     lines = (f'if ($rU == "{n}") $du = "sip:10.1.0.{n}";' for n in range(1, 220))
     plan = plan_of(tmp_path, f"route {{ {' '.join(lines)} t_relay(); }}\n")
-    assert (len(plan.peers), len(plan.scenarios)) == (200, 38)
+    assert (len(plan.peers), len(plan.scenarios)) == (200, 74)
 
 
 @pytest.mark.skipif(not shutil.which("kamailio"), reason="kamailio is not installed")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+import math
 import re
 import shutil
 import subprocess
@@ -26,9 +27,12 @@ from workers.convert.compare.scenarios import (
     ScenarioStep,
     standard_scenarios,
 )
+from workers.convert.compare.script_scenarios import derive_scenarios
 from workers.convert.conversion import ConversionResult, convert_script
+from workers.convert.script.grammar import ParsedScript
 from workers.convert.script.preprocessor import Preprocessor
 from workers.convert.script.reading import SourceLine, read_script_text
+from workers.convert.script.tokens import TokenizedSource
 from workers.convert.settings.builder import format_toml
 
 SERVER_COMMAND_ARGUMENTS: Final = {
@@ -54,7 +58,7 @@ _IPV4_ADDRESS_PATTERN: Final = re.compile(
 )
 _MAX_PEER_ADDRESSES: Final = 200
 _MAX_MISSING_MODULE_RETRIES: Final = 20
-_DIALED_NUMBER_TEST_PATTERN: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
+_MAX_DERIVED_SCENARIOS: Final = 60
 _PARSE_ERROR_REGEX_BY_SERVER: Final = {
     "kamailio": r"\(\): (?P<reason>.*)\n.*parse error in config file .*, line (?P<line>\d+),",
     "opensips": r"parse error in .*?:(?P<line>\d+):[\d-]+: (?P<reason>.*)",
@@ -87,7 +91,7 @@ def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool
     conversion, preprocessor = convert_script(script, defines), Preprocessor(script, defines)
     if preprocessor.is_opensips if program == "kamailio" else preprocessor.is_kamailio:
         raise SipherdError(f"{script} is not a script for {program}")
-    plan = build_comparison_plan(conversion, preprocessor.lines)
+    plan = build_comparison_plan(conversion, preprocessor)
     with (
         tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name,
         ThreadPoolExecutor() as pool,
@@ -128,29 +132,27 @@ def find_peer_addresses(text: str) -> list[tuple[str, int]]:
 
 
 def build_comparison_plan(
-    conversion: ConversionResult, lines: list[SourceLine]
+    conversion: ConversionResult, script: Preprocessor
 ) -> ServerComparisonPlan:
-    """Return the test set-up for `--compare`, with call scenarios for the phone numbers, methods
-    and addresses that the script and its referenced files mention.
+    """Return the test set-up for `--compare`, with scenarios for the script's conditions, and peers
+    at the addresses that the script and its referenced files mention.
     """
-    listeners = " ".join(
-        tomllib.loads(conversion.output_text_by_file_name["sipherd.toml"])["listen"]["udp"]
-    )
-    host, port = [*_IPV4_ADDRESS_PATTERN.findall(listeners), ("127.0.0.1", "")][0]
-    text = "\n".join(line.text for line in lines)
-    numbers = [
-        _example_number(n) if sign == "=~" else n
-        for sign, n in _DIALED_NUMBER_TEST_PATTERN.findall(text)
+    listeners = tomllib.loads(conversion.output_text_by_file_name["sipherd.toml"])["listen"]["udp"]
+    host, port = [*_IPV4_ADDRESS_PATTERN.findall(" ".join(listeners)), ("127.0.0.1", "")][0]
+    side_files = "\n".join(map(read_script_text, conversion.referenced_files.values()))
+    gateway = re.search(r"(?m)^\s*\d+\s+sip:([\d.]+)", side_files)  # in dispatcher.list
+    parsed = ParsedScript(TokenizedSource(script.lines, script.defines), script.is_kamailio)
+    domain = conversion.primary_sip_domain
+    derived = [
+        each
+        for each in derive_scenarios(parsed, domain, gateway[1] if gateway else "")
+        if not each.source_ip or (each.source_ip != host and _is_unicast_address(each.source_ip))
     ]
-    numbers = [n for n in dict.fromkeys(numbers) if re.fullmatch(r"[\w+*-]+", n)][:20]
-    methods = sorted(set(re.findall(r"\b(PUBLISH|SUBSCRIBE|INFO|REFER|NOTIFY)\b", text)))
-    peers = find_peer_addresses(
-        " ".join([*map(read_script_text, conversion.referenced_files.values()), text])
-    )
-    scenarios = standard_scenarios(conversion.primary_sip_domain, numbers, methods, TIMER_B_WAIT_S)
-    return ServerComparisonPlan(
-        (host, int(port or SIP_PORT)), conversion.primary_sip_domain, peers, scenarios
-    )
+    derived = derived[:: math.ceil(len(derived) / _MAX_DERIVED_SCENARIOS) or 1]  # evenly spread
+    sources, lines = (each.source_ip for each in derived), (line.text for line in script.lines)
+    peers = find_peer_addresses(" ".join([*sources, side_files, *lines]))
+    scenarios = standard_scenarios(domain, derived, TIMER_B_WAIT_S)
+    return ServerComparisonPlan((host, int(port or SIP_PORT)), domain, peers, scenarios)
 
 
 def _is_unicast_address(host: str) -> bool:
@@ -159,22 +161,6 @@ def _is_unicast_address(host: str) -> bool:
     except ValueError:
         return False
     return not (address.is_multicast or address.is_unspecified or address.is_reserved)
-
-
-def _example_number(pattern: str) -> str:
-    """Return a sample phone number that matches a regular expression from the script.
-
-    Only simple patterns are understood. Return "" if no matching number can be built.
-    """
-    text = pattern.strip("^$").replace("\\+", "+")
-    text = re.sub(r"\(([^()|]*)\|[^()]*\)", r"\1", text)
-    text = re.sub(r"\[\^?(.)[^\]]*\]", r"\1", text).replace("\\d", "1").replace(".", "1")
-    text = re.sub(r"(.)\{(\d+)[^}]*\}", lambda match: match[1] * int(match[2]), text)
-    text = re.sub(r"[*?()]", "", text).replace("1+", "1")
-    try:
-        return text if re.fullmatch(r"[\w+#-]+", text) and re.search(pattern, text) else ""
-    except re.error:  # such as `^+49`
-        return ""
 
 
 def prepare_original_script(

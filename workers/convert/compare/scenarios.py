@@ -289,11 +289,9 @@ class ScenarioPlayer:
         self.queue.append((f"in-dialog {name}", flow, _build_message(lines, (), body)))
 
 
-def standard_scenarios(
-    domain: str, numbers: list[str], methods: list[str], wait_s: float
-) -> list[Scenario]:
-    """Return the test scenarios for comparing two servers: registrations, calls, rejected requests,
-    and requests for the numbers and methods that the script mentions.
+def standard_scenarios(domain: str, additional: list[Scenario], wait_s: float) -> list[Scenario]:
+    """Return the test scenarios for comparing two servers: registrations, calls and rejected
+    requests. The `additional` ones run while bob is registered.
     """
     server, bob, failures = f"sip:{domain}", f"sip:bob@{domain}", ("503", "180 200")
     scanner, number = ["User-Agent: friendly-scanner"], f"sip:0049301234567@{domain}"
@@ -310,13 +308,13 @@ def standard_scenarios(
         Scenario(
             "re-INVITE, callee hangs up", "INVITE", bob, in_dialog_requests=["INVITE", "callee:BYE"]
         ),
+        Scenario("call through an outbound proxy", "INVITE", bob, outbound_proxy=True),
         Scenario("busy call", "INVITE", bob, responses=["486"]),
         Scenario("cancelled call", "INVITE", bob, responses=["180 CANCEL"]),
         Scenario("call from a foreign domain", "INVITE", bob, "eve"),
         Scenario("MESSAGE to a user", "MESSAGE", bob),
         Scenario("call with failover", "INVITE", number, responses=failures),
-        *(Scenario(f"call to {item}", "INVITE", f"sip:{item}@{domain}") for item in numbers),
-        *(Scenario(item, item, bob, "bob", ["Event: presence"]) for item in methods),
+        *additional,
         Scenario("ring timeout", "INVITE", bob, responses=["180", "200"], wait_s=wait_s),
         Scenario("response timeout", "INVITE", bob, responses=["", "200"], wait_s=wait_s),
         Scenario("unregistration", "REGISTER", server, "bob", ["Expires: 0"]),
