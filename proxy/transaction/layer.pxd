@@ -69,6 +69,7 @@ cdef class TransactionLayer:
     cdef readonly TransactionTable server_transactions
     cdef readonly TransactionTable client_transactions
     cdef public list outbox
+    cdef readonly bint has_queued_failure_ack
     cdef public object on_response_to_local_request
     # indexed by `TransactionStatisticIndex`, including the offsets added to it
     cdef unsigned long long stats[13]
@@ -108,6 +109,9 @@ cdef class TransactionLayer:
     cdef _start_retransmit(self, Transaction transaction, double now)
     cdef int _retransmit_stat_index(self, double interval) except -1
     cdef _send_ack(self, Transaction client, Message response)
+    @cython.locals(acks=list, later_invites=set, index=Py_ssize_t, datagram=bytes, address=Address,
+                   client=Transaction)
+    cpdef list pop_postponable_acks(self)
     @cython.locals(user=TransactionUser)
     cdef _report_slow_response(self, Transaction client, double now)
     cdef _pass_to_transaction_user(self, Transaction transaction, Message message, double now)

@@ -242,6 +242,7 @@ class TransactionLayer:
         self.server_transactions = TransactionTable(capacity)
         self.client_transactions = TransactionTable(capacity, is_keyed_by_own_via_branch=True)
         self.outbox: list[QueuedOutgoingDatagram] = []
+        self.has_queued_failure_ack = False  # `outbox` may hold an ACK for a failure response
         # receives responses to locally generated requests
         self.on_response_to_local_request: Callable[[bytes], None] | None = None
         if not cython.compiled:
@@ -555,6 +556,30 @@ class TransactionLayer:
                 # the sent request exceeds our parser's limits; wait for timer D
                 client.datagram = b""
         self._queue_datagram(client)
+        self.has_queued_failure_ack = True
+
+    def pop_postponable_acks(self) -> list[QueuedOutgoingDatagram]:
+        """Remove from `outbox` the ACKs for failure responses that can be sent after everything
+        else, and return them.
+
+        An ACK stays if a later INVITE of its call goes to the same host, for example with
+        credentials, because the host may reject it while the first INVITE is unacknowledged. An ACK
+        on a reliable transport stays too, because it stops no retransmissions.
+        """
+        self.has_queued_failure_ack = False
+        acks: list[QueuedOutgoingDatagram] = []
+        later_invites = set()
+        for index in range(len(self.outbox) - 1, -1, -1):
+            datagram, address, _, client = self.outbox[index]
+            if client is None or client.transaction_type != CLIENT_INVITE:
+                continue
+            host_and_call = (address.host, client.call_id_hash or datagram_call_id_hash(datagram))
+            if not datagram.startswith(b"ACK "):
+                later_invites.add(host_and_call)
+            elif not address.transport and host_and_call not in later_invites:
+                acks.append(self.outbox.pop(index))
+        acks.reverse()
+        return acks
 
     def _report_slow_response(self, client: Transaction, now: float) -> None:
         """Tell the transaction user that a response is slow in coming (RFC 4320 §4.1)."""

@@ -388,9 +388,21 @@ class WorkerEventLoop:
                 task()
 
     def send_queued_messages(self) -> None:
-        """Send all queued outgoing messages, each through the socket of its listener."""
-        outbox = self.transaction_layer.outbox
-        self.transaction_layer.outbox = []
+        """Send all queued outgoing messages, and the ACKs for failure responses last.
+
+        An ACK stops the callee's retransmissions, which a replacement worker needs if this one
+        crashes before it has forwarded the failure (rule R27 in ARCHITECTURE.md). The ACKs are a
+        batch of their own, because a batch is reordered by listener, transport and size.
+        """
+        layer = self.transaction_layer
+        acks = layer.pop_postponable_acks() if layer.has_queued_failure_ack else None
+        outbox, layer.outbox = layer.outbox, []
+        self._send_batch(outbox)
+        if acks:
+            self._send_batch(acks)
+
+    def _send_batch(self, outbox: list[QueuedOutgoingDatagram]) -> None:
+        """Send messages, each through the socket of its listener."""
         if self.call_id_publisher_while_draining is not None:
             self.call_id_publisher_while_draining.publish_call_ids_in_outbox(outbox)
         failed: list[QueuedOutgoingDatagram] = []

@@ -261,3 +261,15 @@ def test_call_answered_through_the_peer_does_not_go_to_voicemail(node: Node, sta
     sent = node.answer(invite, status) if status else node.advance(25)
     assert (requests(sent), requests(sent, "CANCEL"), responses(sent)) == ([], [], [])
     assert node.dialog.is_live
+
+
+# -- Failure responses ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("status", "remaining"), [(503, [b"INVITE"]), (407, [b"ACK", b"INVITE"])])
+def test_ack_is_not_postponed_past_an_invite_to_its_host(node: Node, status, remaining) -> None:
+    invite, layer = node.dial("+4930"), node.world.layer
+    node.world.collect_sent_messages = list  # leave the messages in the outbox
+    node.answer(invite, status, headers=challenge())
+    assert len(layer.pop_postponable_acks()) == 2 - len(remaining)
+    assert [entry[0].split()[0] for entry in layer.outbox] == remaining
