@@ -383,6 +383,7 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     )
     # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
     payload = copy_with_extension_field(encode_dialog_record(record), b"branches", b"")
+    payload = copy_with_extension_field(payload, b"response", b"")  # only for a replacement worker
     free_bytes = (
         MAX_VARS_COLUMN_BYTES
         - len(prefix)

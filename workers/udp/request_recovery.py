@@ -94,6 +94,8 @@ class StoredRequestRecovery:
         """
         self.proxy_core.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         self.cluster_sync_deadline = self.proxy_core.worker.now + _MAX_CLUSTER_SYNC_WAIT_S
+        if self.orphaned_call_takeover is not None:
+            self.orphaned_call_takeover.resend_final_responses()
         self._on_sharing_tag_change()
 
     def _on_sharing_tag_change(self) -> None:

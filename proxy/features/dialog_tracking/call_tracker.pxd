@@ -21,7 +21,7 @@ from proxy.features.dialog_tracking.cseq cimport (
     restore_response_cseq,
 )
 from proxy.features.dialog_tracking.setup_state cimport (
-    remove_setup_state_on_next_write, store_setup_state,
+    end_dialog_with_final_response, remove_setup_state_on_next_write, store_setup_state,
 )
 from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchOwner

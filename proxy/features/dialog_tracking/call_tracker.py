@@ -81,6 +81,7 @@ from proxy.features.dialog_tracking.identity import (
 )
 from proxy.features.dialog_tracking.ring_timeout import on_487_without_caller_cancel
 from proxy.features.dialog_tracking.setup_state import (
+    end_dialog_with_final_response,
     find_stored_branch,
     remove_setup_state_on_next_write,
     store_setup_state,
@@ -606,7 +607,7 @@ class CallTracker(DialogObserver):
             # the shifted CSeq, which only the setup state can translate.
             if not fork.original_cseq:
                 remove_setup_state_on_next_write(dialog)
-            dialog.on_failure(fork.final_status)
+            end_dialog_with_final_response(dialog, fork)
         elif relay.message.method == "BYE" and best_branch is not None:
             status = 408 if best_branch.response is None else best_branch.status
             self.on_bye_response(dialog, relay.message.cseq, status)

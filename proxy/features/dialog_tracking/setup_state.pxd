@@ -11,16 +11,19 @@ from proxy.registrar.lookup cimport Target, target_for
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.sip.address cimport Address
 from proxy.sip.bytes_builder cimport put_bytes
+from proxy.transaction.layer cimport Transaction
 
-cdef bytes _SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES
+cdef bytes _SETUP_STATE_EXTENSION_NAME, _FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES
 cdef Py_ssize_t _MAX_SETUP_STATE_BYTES, _ENCODED_CALL_FIXED_PART_BYTES
-cdef Py_ssize_t _ENCODED_BRANCH_FIXED_PART_BYTES
-cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE
+cdef Py_ssize_t _ENCODED_BRANCH_FIXED_PART_BYTES, _MAX_FINAL_RESPONSE_BYTES
+cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE, LISTENER_ID_FOR_OWN_REQUESTS
 cdef bytearray _encode_buffer
 
 @cython.locals(request=ServerRequest, encoded=bytes, last_branch=Branch)
 cpdef store_setup_state(Dialog dialog, Fork fork, unsigned int pid)
 cpdef remove_setup_state_on_next_write(Dialog dialog)
+@cython.locals(server=Transaction, p="unsigned char *", text=bytes)
+cpdef end_dialog_with_final_response(Dialog dialog, Fork fork)
 cpdef copy_target_uri_and_path(Target target, Target stored)
 @cython.locals(
     p="unsigned char *", offset=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes

@@ -13,6 +13,9 @@ are little-endian, and a string is a u16 length and its bytes. Later versions ma
            14 u32 methods of the contact             18 u64 sent at ms   26 u64 deadline ms
            34 strings: Via branch, destination, Request-URI, received address, Path, our name, AoR,
               gateway name, failure response
+
+When the INVITE fails, the record gets another field, with two strings: the caller's address and the
+final response (rule R27).
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from typing import Any
 
 import cython
 
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
 from proxy.core.reject_reasons import gateway_cdr_fields
@@ -39,6 +43,8 @@ if not cython.compiled:
 
 _SETUP_STATE_EXTENSION_NAME = b"branches"  # the name of the dialog record's extension field
 _MAX_SETUP_STATE_BYTES = 16_384  # a call with a larger state is not resumed
+_FINAL_RESPONSE_EXTENSION_NAME = b"response"
+_MAX_FINAL_RESPONSE_BYTES = 4_096
 _ENCODED_CALL_FIXED_PART_BYTES = 12
 _ENCODED_BRANCH_FIXED_PART_BYTES = 34
 EMPTY_BYTES = b""
@@ -129,6 +135,38 @@ def remove_setup_state_on_next_write(dialog: Dialog) -> None:
 def remove_setup_state(dialog: Dialog) -> None:
     """Remove the stored INVITE and branches from a dialog record at once, if it has any."""
     dialog.set_extension(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
+
+
+def end_dialog_with_final_response(dialog: Dialog, fork: Any) -> None:
+    """End the dialog of a failed INVITE, and store its final response in the same write.
+
+    The response is only queued so far, and no worker takes over a call that has ended.
+    """
+    server = fork.server_transaction
+    if (
+        fork.final_status >= 300
+        and server.listener != LISTENER_ID_FOR_OWN_REQUESTS
+        and 0 < len(server.datagram) <= _MAX_FINAL_RESPONSE_BYTES
+        and not server.datagram.startswith(b"SIP/2.0 1")  # the policy has dropped the request
+    ):
+        p = _encode_buffer
+        text = p[: _put_string(p, _put_string(p, 0, server.address.sockaddr), server.datagram)]
+        dialog.stage_extension_field(_FINAL_RESPONSE_EXTENSION_NAME, bytes(text))
+    dialog.on_failure(fork.final_status)
+    if dialog.commit_failed:  # the table may be full, so the retry must not need more space
+        dialog.stage_extension_field(_FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES)
+
+
+def load_final_response(record: bytes) -> tuple[bytes, Address] | None:
+    """Return the final response in a failed call's encoded dialog record, and its destination.
+    Return None if they are absent or unusable.
+    """
+    encoded = read_extension_field_value(record, _FINAL_RESPONSE_EXTENSION_NAME)
+    try:
+        sockaddr, response = _read_strings(encoded, 0, 2)
+        return response, address_from_sockaddr(sockaddr)
+    except ValueError:
+        return None
 
 
 def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:

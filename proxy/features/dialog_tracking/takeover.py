@@ -33,11 +33,14 @@ from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import read_bridge, read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
+    ANSWERED_MS_OFFSET,
     CALLER_SOCKET_INDEX,
     CREATED_MS_OFFSET,
+    ENDED_MS_OFFSET,
     FLAG_HAS_BRIDGE_STATE,
     FLAGS_OFFSET,
     NEXT_TIMER_CHECK_AT_S_OFFSET,
+    OWNER_NODE_OFFSET,
     SHARING_TAG_INDEX,
     STATE_OFFSET,
 )
@@ -58,13 +61,14 @@ from proxy.features.dialog_tracking.ring_timeout import (
 )
 from proxy.features.dialog_tracking.setup_state import (
     CallSetupState,
+    load_final_response,
     load_setup_state,
     take_call_setup_ownership,
 )
 from proxy.features.dialog_tracking.unreplicated import UnreplicatedCallMessageFilter
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, abandon_invite
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.little_endian import get_u32, get_u64
+from proxy.shm.little_endian import get_u16, get_u32, get_u64
 from proxy.shm.shared_cluster_state import (
     PEERS_HEARTBEAT_LATE,
     PEERS_IN_SYNC,
@@ -76,6 +80,7 @@ from proxy.sip.scanner import hash_call_id
 
 DIALOGS_PER_SCAN_BATCH: Final = 500
 STATE_EARLY: Final = int(DialogState.EARLY)
+STATE_DELETED: Final = int(DialogState.DELETED)
 # this long after the ring timeout, the caller is assumed to have given up
 _MAX_RING_TIMEOUT_OVERRUN_MS: Final = 32_000
 # limit for a call that makes no progress, whose replay may be what crashes the workers
@@ -342,6 +347,39 @@ class CallTakeover:
         if self.dialog_store.rules.replicated:
             self.next_dialog_scan_at = self.worker.now + _DIALOG_SCAN_DELAY_AFTER_FAILOVER_S
         self._resume_calls(self._keys_of_unanswered_calls())
+
+    def resend_final_responses(self) -> None:
+        """Send the final responses of recently failed calls again, because this worker's
+        predecessor may have crashed before sending them (rule R27 in ARCHITECTURE.md).
+
+        To a caller that already has the response, it is a retransmission (RFC 3261 §17.1.1.2).
+        """
+        layer, identity = self.worker.transaction_layer, self.worker.server_identity
+        for rows in iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH):
+            for key, record in rows:
+                if self._is_own_recent_failure(key, record) and (
+                    stored := load_final_response(record)
+                ):
+                    socket = read_dialog_string(record, CALLER_SOCKET_INDEX)
+                    if socket in identity.listener_by_socket:
+                        layer.send_stateless(*stored, identity.listener_by_socket[socket])
+
+    def _is_own_recent_failure(self, key: bytes, record: bytes) -> bool:
+        """Return True if a call failed on this node less than timer H ago, and this worker is
+        responsible for it.
+        """
+        worker, cluster, node = self.worker, self.dialog_store.cluster, self.own_node_and_pid[0]
+        if (
+            record[STATE_OFFSET] != STATE_DELETED
+            or get_u64(record, ANSWERED_MS_OFFSET)
+            or get_u16(record, OWNER_NODE_OFFSET) != node
+            or worker.wall_ms - get_u64(record, ENDED_MS_OFFSET)
+            > worker.transaction_layer.transaction_timeout_s * 1_000
+            or not self.is_call_id_hash_of_this_worker(hash_call_id(key.partition(b"\0")[0]))
+        ):
+            return False
+        tag = read_dialog_string(record, SHARING_TAG_INDEX)
+        return cluster is None or cluster.is_responsible_for_record(tag, node)
 
     def _is_awaiting_peer_resync(self) -> bool:
         """Return True while this node waits for its peer's changes after a long outage.

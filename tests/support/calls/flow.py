@@ -532,10 +532,8 @@ def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
     items = []
     for spec in fields(part):
         value = getattr(part, spec.name)
-        if (
-            spec.name == "unknown_extension_fields"
-        ):  # the setup state is binary, and has its own tests
-            value = [field for field in value if field[0] != b"branches"]
+        if spec.name == "unknown_extension_fields":  # these are binary, and have their own tests
+            value = [field for field in value if field[0] not in (b"branches", b"response")]
         if not value or spec.name in OMITTED_FIELDS:
             continue
         if spec.name.endswith("_ms"):

@@ -56,9 +56,10 @@ def recording_of(harness: Harness) -> list[str]:
             count = len(list(copies))
             lines.append(f"{name} <- {summary}" + (f" x{count}" if count > 1 else ""))
     for key, payload in harness.world.dialog_table.scan(0, 99)[0]:
-        record = decode_dialog_record(
-            key, copy_with_extension_field(payload, b"branches", b"")
-        )  # binary setup state
+        printable = payload
+        for binary_field in (b"branches", b"response"):
+            printable = copy_with_extension_field(printable, binary_field, b"")
+        record = decode_dialog_record(key, printable)
         for part in (record, *record.callees):
             lines.append(f"{'dialog' if part is record else 'leg'} {record.did}")
             lines += field_lines(

@@ -273,3 +273,22 @@ def test_ack_is_not_postponed_past_an_invite_to_its_host(node: Node, status, rem
     node.answer(invite, status, headers=challenge())
     assert len(layer.pop_postponable_acks()) == 2 - len(remaining)
     assert [entry[0].split()[0] for entry in layer.outbox] == remaining
+
+
+@pytest.mark.parametrize("obstacle", ["", "too old", "standby", "other worker", "other node"])
+def test_only_the_responsible_worker_resends_a_final_response(node: Node, obstacle: str) -> None:
+    invite = node.ring("bob")
+    node.hang_up()
+    (failure,) = responses(node.answer(invite, 487))
+    node.crash()
+    if obstacle == "too old":
+        node.advance(33)
+    elif obstacle == "standby":
+        node.set_active(False)
+    elif obstacle == "other worker":
+        node.takeover.is_call_id_hash_of_this_worker = lambda _: False
+    elif obstacle == "other node":
+        node.takeover.own_node_and_pid = (2, 999)
+    node.takeover.resend_final_responses()
+    resent = [(each.data, each.to) for each in node.advance(0)]
+    assert resent == ([] if obstacle else [(failure.data, failure.to)])

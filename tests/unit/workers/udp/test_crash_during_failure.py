@@ -209,3 +209,19 @@ def test_failure_is_not_acknowledged_before_it_has_had_its_effect(network, steps
     statuses = network.first_status_by_crash_point(steps)
     assert len(statuses) > 2
     assert set(statuses) <= {486, 503, 603}, statuses
+
+
+@pytest.mark.parametrize("is_tracked", [True])
+@pytest.mark.parametrize(
+    ("steps", "status"),
+    [
+        *((steps, 486) for steps in ("bob", "hide-bob", "both", "trunk", "bob-sleep")),
+        ("bob-reply", 603),
+        ("bob-sleep-reply", 603),
+        ("bob-sleep-raise", 500),
+        ("timeout", 408),
+    ],
+)
+def test_tracked_call_needs_no_retransmission_by_the_callee(network, steps, status):
+    """A callee on TCP or TLS sends its failure only once."""
+    assert set(network.first_status_by_crash_point(steps, copies=1)) == {status}
