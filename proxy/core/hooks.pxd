@@ -28,6 +28,8 @@ cdef class Feature:
     cpdef object create_fork(self, Relay relay)
     cpdef bytes on_invite_still_ringing(self, Relay relay, long long deadline)
     cpdef on_ringing_ended(self, bytes key)
+    cpdef bytes on_policy_waits_after_failure(self, object fork)
+    cpdef on_policy_wait_ended(self, bytes key)
     cpdef bint on_fork_failed(self, object request, object fork, double now) except -1
     cpdef on_fork_succeeded(self, Relay relay)
     cpdef bint delay_branch(self, Branch branch, double now) except -1

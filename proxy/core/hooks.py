@@ -217,6 +217,20 @@ class Feature:
         `key` is the value that `on_invite_still_ringing` returned for that INVITE.
         """
 
+    def on_policy_waits_after_failure(self, fork: Any) -> bytes:
+        """Handle an INVITE whose branches have all failed while its policy awaits something else.
+        This is not called for the initial INVITE of a tracked call.
+
+        Return any bytes that identify the INVITE, to have them passed to `on_policy_wait_ended`.
+        Otherwise return empty bytes.
+        """
+        return b""
+
+    def on_policy_wait_ended(self, key: bytes) -> None:
+        """Handle the next relay or the end of the INVITE for which `on_policy_waits_after_failure`
+        returned `key`. The resulting messages have not been sent yet.
+        """
+
     def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
         """Handle the failure of all branches of a forwarded request.
 

@@ -23,6 +23,8 @@ cdef class FeatureRegistry:
     cdef public tuple hooks_for_create_fork
     cdef public tuple hooks_for_on_invite_still_ringing
     cdef public tuple hooks_for_on_ringing_ended
+    cdef public tuple hooks_for_on_policy_waits_after_failure
+    cdef public tuple hooks_for_on_policy_wait_ended
     cdef public tuple hooks_for_on_fork_failed
     cdef public tuple hooks_for_on_fork_succeeded
     cdef public tuple hooks_for_delay_branch

@@ -39,6 +39,8 @@ class FeatureRegistry:
     hooks_for_create_fork: tuple[Feature, ...]
     hooks_for_on_invite_still_ringing: tuple[Feature, ...]
     hooks_for_on_ringing_ended: tuple[Feature, ...]
+    hooks_for_on_policy_waits_after_failure: tuple[Feature, ...]
+    hooks_for_on_policy_wait_ended: tuple[Feature, ...]
     hooks_for_on_fork_failed: tuple[Feature, ...]
     hooks_for_on_fork_succeeded: tuple[Feature, ...]
     hooks_for_delay_branch: tuple[Feature, ...]
@@ -98,6 +100,8 @@ HOOK_NAMES = (
     "create_fork",
     "on_invite_still_ringing",
     "on_ringing_ended",
+    "on_policy_waits_after_failure",
+    "on_policy_wait_ended",
     "on_fork_failed",
     "on_fork_succeeded",
     "delay_branch",

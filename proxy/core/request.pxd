@@ -55,6 +55,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef public bytes rejected_by
     cdef public object forwarded_by
     cdef public list aors_tried_in_redirects
+    cdef bytes policy_wait_key
     cdef Uri _uri
     cdef dict _values_stored_by_policy
     cdef object _parsed_sdp
@@ -89,6 +90,10 @@ cdef class ServerRequest(PolicyRunner):
     cpdef run(self, object policy)
     cpdef bint is_valid_await_target(self, PendingResult pending) except *
     cdef bint prepare_to_suspend(self) except *
+    @cython.locals(feature=Feature)
+    cdef _report_policy_wait(self, Fork fork)
+    @cython.locals(feature=Feature)
+    cdef _end_policy_wait(self)
     cdef on_bad_message(self, object error)
     @cython.locals(observer=DialogObserver)
     cpdef _reply_with_error(self, int status, str reason, bytes headers=*)

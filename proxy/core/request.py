@@ -123,6 +123,7 @@ class ServerRequest(PolicyRunner):
         self.branch_count_before_last_relay = 0  # number of branches before the latest `relay()`
         # status to send if the policy does nothing else, e.g. no gateway
         self.fallback_response_status = 0
+        self.policy_wait_key = EMPTY_BYTES  # from the hook `on_policy_waits_after_failure`
         self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
         self.forwarded_by: User | None = None  # the user who redirected or transferred the call
         # AoRs already tried while following redirects
@@ -178,12 +179,36 @@ class ServerRequest(PolicyRunner):
         A suspended request needs a server transaction, which is created here. The result is False
         if the request was rejected instead, or handed to another worker.
         """
+        if self.fork is not None and not self.fork.open_branch_count:
+            self._report_policy_wait(self.fork)
         return (
             self.server_transaction is not None
             or self.final_status > 0
             or self.dropped
             or self.ensure_transaction()
         )
+
+    def _report_policy_wait(self, fork: Fork) -> None:
+        """Tell the features that the policy is waiting although all branches have failed, if no
+        dialog record would let another worker continue the INVITE (rule R27 in ARCHITECTURE.md).
+        """
+        if (
+            fork.is_invite
+            and (fork.is_in_dialog or fork.dialog_observer is None)
+            and not (self.final_status or fork.final_status or self.dropped or self.policy_wait_key)
+            and not self._would_be_lost_on_crash()  # otherwise the caller still retransmits
+        ):
+            for feature in self.worker.features.hooks_for_on_policy_waits_after_failure:
+                self.policy_wait_key = (
+                    feature.on_policy_waits_after_failure(fork) or self.policy_wait_key
+                )
+
+    def _end_policy_wait(self) -> None:
+        """Tell the features that the wait after a failure is over, if one was reported."""
+        if self.policy_wait_key:
+            for feature in self.worker.features.hooks_for_on_policy_wait_ended:
+                feature.on_policy_wait_ended(self.policy_wait_key)
+            self.policy_wait_key = EMPTY_BYTES
 
     def on_bad_message(self, error: BadMessage) -> None:
         """Send an error response because `BadMessage` was raised while the policy ran, for example
@@ -468,6 +493,7 @@ class ServerRequest(PolicyRunner):
         """
         fork, relay, observer = self.fork, self.relay_state, self.worker.features.dialog_observer
         assert fork is not None
+        self._end_policy_wait()
         if not fork.open_branch_count:  # otherwise this relay joins the running one
             self.branch_count_before_last_relay = len(fork.branches)
             fork.cancel_reason_headers = b""  # the Reason for cancelling the earlier branches
@@ -569,6 +595,7 @@ class ServerRequest(PolicyRunner):
         if self.relay_state.dialog is not None and not self.in_dialog:
             # the dialog may have been created after the fork
             fork.dialog_observer = self.worker.features.dialog_observer
+        self._end_policy_wait()
         fork.end_with_status(status, self.worker.now)
 
     def on_handed_to_other_worker(self) -> None:
@@ -601,6 +628,8 @@ class ServerRequest(PolicyRunner):
             outcome.end(fork.best_failure_status(earlier_branches) if fork.branches else 500)
         if not is_awaited and self.coroutine is None:
             self._forward_best_failure(fork)
+        elif self.awaited_operation is not None and not fork.open_branch_count:
+            self._report_policy_wait(fork)
 
     def _forward_best_failure(self, fork: Fork) -> None:
         """Forward the fork's best failure upstream, and record it in the CDR or history."""
@@ -609,10 +638,12 @@ class ServerRequest(PolicyRunner):
         elif not self.in_dialog:
             # the dialog may have been created after the fork
             fork.dialog_observer = self.worker.features.dialog_observer
+        self._end_policy_wait()
         fork.forward_best_response(self.worker.now)
 
     def on_fork_succeeded(self, fork: Fork, now: float) -> None:
         """Resume the policy with the result of `relay()`, after the first 2xx was forwarded."""
+        self._end_policy_wait()
         self.final_status = fork.final_status
         self.fork = None  # the fork stays alive for 2xx retransmissions
         if (

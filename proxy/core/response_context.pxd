@@ -38,5 +38,6 @@ cdef class ResponseContext(BranchOwner):
     @cython.locals(best=Branch)
     cpdef int best_failure_status(self, int first_index=*) except -1
     cpdef int _upstream_status_for_failure(self, int status) except -1
-    @cython.locals(relay=Relay)
     cpdef _send_generated_failure(self, int status, double now)
+    @cython.locals(relay=Relay)
+    cpdef bytes build_failure_response(self, int status)

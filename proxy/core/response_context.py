@@ -188,6 +188,11 @@ class ResponseContext(BranchOwner):
             # RFC 4320 §4.2: it would arrive too late and cause a storm of 408s
             self.worker.transaction_layer.abandon_transaction(self.server_transaction)
             return
+        self.server_transaction.send_response(status, self.build_failure_response(status), now)
+        self.worker.counters.add(STATEFUL_RESPONSES_GENERATED, 1)
+
+    def build_failure_response(self, status: int) -> bytes:
+        """Return a locally generated failure response to the request."""
         relay = self.relay
         tag = self.worker.branch_and_route_signer.local_to_tag(relay.message)
         datagram = build_response(
@@ -195,5 +200,4 @@ class ResponseContext(BranchOwner):
         )
         if relay.topology_hiding_state is not None:
             datagram = get_topology_filter(self.worker).rewrite_local_response(relay, datagram)
-        self.server_transaction.send_response(status, datagram, now)
-        self.worker.counters.add(STATEFUL_RESPONSES_GENERATED, 1)
+        return datagram

@@ -126,18 +126,17 @@ class StoredRequestRecovery:
                 datagram_call_id_hash(row.raw_message)
             ):
                 try:
-                    request, source = (
-                        parse(row.raw_message),
-                        address_from_sockaddr(row.source_sockaddr),
-                    )
-                    expires_at = self.request_store.stored_request_expiry(
-                        stored_request_key(request)
-                    )
-                    resume_stored_request(
-                        self.proxy_core, request, source, row.listener, expires_at
-                    )
+                    self._resume(row)
                 except Exception as error:  # noqa: BLE001 - one request must not cost the others
                     self.proxy_core.log_internal_error(error)
+
+    def _resume(self, row: StoredRequest) -> None:
+        if row.is_fallback_response:
+            self.request_store.send_fallback_response(row)
+            return
+        request, source = parse(row.raw_message), address_from_sockaddr(row.source_sockaddr)
+        expires_at = self.request_store.stored_request_expiry(stored_request_key(request))
+        resume_stored_request(self.proxy_core, request, source, row.listener, expires_at)
 
     def _is_call_owned_by_this_worker(self, call_id_hash: int) -> bool:
         return (

@@ -6,6 +6,9 @@ handling would be lost.
 
 The worker or node that takes over processes the stored requests as if it had just received them. It
 computes the same branches (rule R4 in ARCHITECTURE.md).
+
+While a policy waits after all branches have failed, a fallback response is stored instead of the
+request, because running the policy again would call the callees a second time (rule R27).
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.hooks import Feature
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding, decode
@@ -22,14 +26,20 @@ from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
 from proxy.registrar.record import binding_count
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
+from proxy.sip.address import address_from_sockaddr
+from proxy.sip.message import Message, parse
+from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
+    from proxy.core.fork import Fork
     from proxy.core.relay import Relay
-    from proxy.sip.message import Message
 
 _DUMMY_CONTACT_FOR_STORED_REQUESTS: Final = b"waiting"  # dummy contact of every row
 ROWS_PER_SCAN_BATCH: Final = 500  # rows per scan step
+# Like a 3xx, these are invalid without a header that only the callee's own response has.
+_STATUSES_WITH_REQUIRED_HEADERS: Final = (401, 405, 407, 415, 420, 421, 422, 423)
+_NEXT_ITERATION_DELAY_S: Final = 0.001  # a timer of 0 s would fire before the outbox is sent
 
 
 class StoredRequest(NamedTuple):
@@ -45,6 +55,7 @@ class StoredRequest(NamedTuple):
     listener: int
     source_sockaddr: bytes
     raw_message: bytes
+    is_fallback_response: bool = False  # `raw_message` is a response for `source_sockaddr`
 
     def to_binding(self) -> Binding:
         """Encode the request as a `Binding`, because the table of stored requests uses the location
@@ -54,7 +65,8 @@ class StoredRequest(NamedTuple):
         binding.expires_at, binding.origin_node = self.expires_at, self.owner_node
         binding.extension_fields = {
             b"by": b"%d %d" % (self.owner_pid, self.listener),
-            b"data": self.raw_message,
+            # Earlier versions ignore a row without "data".
+            b"response" if self.is_fallback_response else b"data": self.raw_message,
             b"from": self.source_sockaddr,
         }
         return binding
@@ -68,7 +80,8 @@ def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
         return None
     binding = decode(payload)[0]
     extensions = binding.extension_fields
-    if b"data" not in extensions:
+    message = extensions.get(b"data", extensions.get(b"response"))
+    if message is None:
         return None
     process, listener = map(int, extensions[b"by"].split())
     return StoredRequest(
@@ -77,7 +90,8 @@ def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
         process,
         listener,
         extensions[b"from"],
-        extensions[b"data"],
+        message,
+        b"response" in extensions,
     )
 
 
@@ -107,6 +121,44 @@ class RequestStore(Feature):
     def on_ringing_ended(self, key: bytes) -> None:
         """Remove a stored INVITE once the policy is no longer waiting for its branches."""
         self.remove(key)
+
+    def on_policy_waits_after_failure(self, fork: Fork) -> bytes:
+        """Store the response that the caller gets if this worker crashes while the policy waits.
+
+        Return the key under which it is stored, or empty bytes if it was not stored.
+        """
+        worker, server, status = self.worker, fork.server_transaction, fork.best_failure_status()
+        if server.listener == LISTENER_ID_FOR_OWN_REQUESTS:
+            return b""
+        if status < 400 or status in _STATUSES_WITH_REQUIRED_HEADERS:
+            status = 500
+        row = StoredRequest(
+            worker.wall + int(worker.timer_c_s),
+            worker.registrar.rules.node,
+            self.worker_pid,
+            server.listener,
+            server.address.sockaddr,
+            fork.build_failure_response(status),
+            is_fallback_response=True,
+        )
+        key = _fallback_response_key(row)
+        return key if self._write(key, row.to_binding()) else b""
+
+    def on_policy_wait_ended(self, key: bytes) -> None:
+        """Remove a fallback response once the messages that replace it have been sent."""
+        self.worker.transaction_layer.timers.start(
+            self.worker.now, _NEXT_ITERATION_DELAY_S, _DelayedRemoval(self, key), 0
+        )
+
+    def send_fallback_response(self, row: StoredRequest) -> None:
+        """Send a stored fallback response and remove it, unless this worker has stored it."""
+        worker = self.worker
+        is_own = (row.owner_node, row.owner_pid) == (worker.registrar.rules.node, self.worker_pid)
+        if not is_own and row.listener < len(worker.server_identity.listeners):
+            worker.transaction_layer.send_stateless(
+                row.raw_message, address_from_sockaddr(row.source_sockaddr), row.listener
+            )
+            self.on_policy_wait_ended(_fallback_response_key(row))
 
     def stored_request_expiry(self, key: bytes) -> int:
         """Return the expiry time of an already stored request, or 0 if it is not stored."""
@@ -169,6 +221,23 @@ class RequestStore(Feature):
                 row for row in requests if row is not None and row.expires_at > self.worker.wall
             ]
         return rows
+
+
+class _DelayedRemoval(TimerOwner):
+    """A timer that removes a row of a `RequestStore`, unless the row has been written again."""
+
+    def __init__(self, store: RequestStore, key: bytes) -> None:
+        self.store, self.key = store, key
+        self.row = store.shared_request_table.read_with_commit_stamp(key)
+
+    def on_timer(self, timer: int, now: float) -> None:
+        """Remove the row if it is unchanged."""
+        if self.store.shared_request_table.read_with_commit_stamp(self.key) == self.row:
+            self.store.remove(self.key)
+
+
+def _fallback_response_key(row: StoredRequest) -> bytes:
+    return stored_request_key(parse(row.raw_message), b"response")
 
 
 def stored_request_key(request: Message, phone: bytes = b"") -> bytes:

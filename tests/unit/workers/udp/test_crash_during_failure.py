@@ -50,6 +50,11 @@ async def call(request):
             request.reply(603)
         elif step == "raise":
             raise ValueError
+
+@sipherd.on_in_dialog
+async def in_dialog(request):
+    await request.relay()
+    await request.sleep(1)
 """
 STEP_S = 0.25
 RING_S = 1.5
@@ -225,3 +230,54 @@ def test_failure_is_not_acknowledged_before_it_has_had_its_effect(network, steps
 def test_tracked_call_needs_no_retransmission_by_the_callee(network, steps, status):
     """A callee on TCP or TLS sends its failure only once."""
     assert set(network.first_status_by_crash_point(steps, copies=1)) == {status}
+
+
+@pytest.mark.parametrize("is_tracked", [False])
+@pytest.mark.parametrize(
+    "steps",
+    ["bob-sleep", "hide-bob-sleep", "both-sleep-reply", "trunk-sleep", "bob-sleep-carol-sleep"],
+)
+def test_untracked_call_whose_policy_waits_after_the_failure(network, steps):
+    statuses = network.first_status_by_crash_point(steps)
+    assert set(statuses) <= {486, 503, 603}, statuses
+
+
+@pytest.mark.parametrize("is_tracked", [False])
+@pytest.mark.parametrize(("status", "expected"), [(486, 486), (302, 500), (407, 500), (503, 500)])
+def test_fallback_response_is_sent_once_and_only_after_a_crash(network, status, expected):
+    network.dial("bob-sleep-carol", status)
+    network.run(RING_S + STEP_S)
+    network.recovery.resume_orphaned_requests()  # as after a change of a sharing tag
+    network.run(STEP_S)
+    assert not network.final_statuses()
+    for _ in range(2):
+        network.replace_worker()
+        network.run(1)
+    assert network.final_statuses() == [expected]
+
+
+@pytest.mark.parametrize("is_tracked", [False])
+@pytest.mark.parametrize("steps", ["bob-sleep", "bob-sleep-carol", "bob-sleep-raise"])
+def test_fallback_response_is_removed_when_the_policy_has_acted(network, steps):
+    network.dial(steps)
+    network.run(RING_S + 1.5)
+    before = network.final_statuses()
+    network.replace_worker()
+    network.run(STEP_S)
+    assert network.final_statuses() == before
+
+
+@pytest.mark.parametrize("is_tracked", [False, True])
+def test_reinvite_whose_policy_waits_after_the_failure(network):
+    network.dial("bob", 200, copies=1)
+    network.run(RING_S + STEP_S)
+    caller = network.caller
+    network.deliver(caller, caller.ack(caller.final_response()))
+    network.run(STEP_S)
+    network.callees = [Callee("bob", b"127.0.0.3", 488, 1)]
+    network.deliver(caller, caller.in_dialog("INVITE"))
+    network.run(RING_S + 3 * STEP_S)
+    assert not network.final_statuses()
+    network.replace_worker()
+    network.run(STEP_S)
+    assert network.final_statuses() == [488]
