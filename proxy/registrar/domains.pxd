@@ -8,8 +8,9 @@ cdef class Domains:
     cdef readonly list configured_domains, machine_host_names, fallback_domains
     cdef readonly dict domain_by_host
     cdef readonly frozenset wildcard_domains, served
-    cdef readonly bytes default_domain
-    cdef readonly bint has_per_domain_users
+    cdef readonly bytes default_domain, domain_for_foreign_users
+    cdef bytes _domain_of_machine
+    cdef readonly bint has_per_domain_users, accepts_any_domain
     cdef readonly object domain_table_rows
 
     cpdef bint is_local_host(self, bytes host) except *

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from proxy.limits.bounds import MAX_FALLBACK_LOOKUP_DOMAINS
-from proxy.registrar.any_domain import ANY_HOST
 from proxy.sip.uri import Uri, aor_key, aor_key_of_version_0_1_0, canonical_ipv6
 
 
@@ -23,6 +22,8 @@ class Domains:
         configured_domains: The domains in the configuration; they may include our IP addresses.
         has_per_domain_users: If True, alice in one domain and alice in another are different users.
         machine_host_names: The names of this machine, which are treated like its addresses.
+        accepts_any_domain: If True, users of other domains may register too. Their domains do not
+            become local.
     """
 
     def __init__(
@@ -30,6 +31,7 @@ class Domains:
         configured_domains: Iterable[bytes],
         has_per_domain_users: bool = True,
         machine_host_names: Iterable[bytes] = (),
+        accepts_any_domain: bool = False,
     ) -> None:
         self.configured_domains = [normalize_domain(domain) for domain in configured_domains]
         self.machine_host_names: list[bytes] = []
@@ -37,6 +39,12 @@ class Domains:
             (name for name in self.configured_domains if not is_ip_address(name)), b""
         )
         self.has_per_domain_users = has_per_domain_users
+        self.accepts_any_domain = accepts_any_domain
+        self._domain_of_machine = self.default_domain or b"".join(self.configured_domains[:1])
+        # the domain in the AoR of a user whose host is not local; if empty, the AoR keeps that host
+        self.domain_for_foreign_users = (
+            self._domain_of_machine if accepts_any_domain and not has_per_domain_users else b""
+        )
         self.domain_table_rows: Sequence[Sequence[bytes | None]] = ()
         self.add_hosts(machine_host_names)
 
@@ -60,15 +68,11 @@ class Domains:
                 if (row[2] or b"0") != b"0":
                     parent_domains.add(name)
         self.wildcard_domains = frozenset(parent_domains)  # domains whose subdomains are local too
-        domain_by_host = dict.fromkeys(
-            self.machine_host_names, self.default_domain or b"".join(self.configured_domains[:1])
-        )
+        domain_by_host = dict.fromkeys(self.machine_host_names, self._domain_of_machine)
         for name in (*self.configured_domains, *domains):
             domain_by_host[name] = (
                 self.default_domain if self.default_domain and is_ip_address(name) else name
             )
-        if self.has_per_domain_users and ANY_HOST in domain_by_host:
-            domain_by_host[ANY_HOST] = b""  # the AoR keeps its own host
         self.domain_by_host = domain_by_host
         self.served = frozenset(domain_by_host)  # replaced by a new object on every change
         # Other hosts under which a user may be registered: addresses, and domains unless they have
@@ -113,7 +117,7 @@ class Domains:
 
     def aor_key_for_uri(self, uri: Uri) -> bytes:
         """Return the location table key (AoR) for a URI."""
-        domain = self.local_domain_for_host(uri.host) or self.domain_by_host.get(ANY_HOST, b"")
+        domain = self.local_domain_for_host(uri.host) or self.domain_for_foreign_users
         return aor_key(uri, domain)
 
     def fallback_aors(self, uri: Uri) -> list[bytes]:

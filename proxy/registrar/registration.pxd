@@ -44,7 +44,7 @@ cdef class ParsedRegister:
 @cython.locals(registration=ParsedRegister, parsed_to_uri=Uri, to_uri=bytes)
 cpdef ParsedRegister parse_register_request(Message request, Address source, bytes listener,
                                      long long now, long long now_ms, RegistrarRules rules)
-@cython.locals(domain=bytes, legacy_aor=bytes)
+@cython.locals(domains=Domains, domain=bytes, legacy_aor=bytes)
 cdef int _read_aor(ParsedRegister registration, Uri to_uri) except -1
 cdef int _check_request_uri_domain(Uri request_uri, bytes domain, RegistrarRules rules) except -1
 @cython.locals(contact=ContactValue, uri=Uri)

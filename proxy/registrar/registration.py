@@ -13,7 +13,6 @@ from proxy.limits.bounds import (
     MAX_SIP_INSTANCE_BYTES,
     MAX_USER_AGENT_BYTES,
 )
-from proxy.registrar.any_domain import ANY_HOST
 from proxy.registrar.domains import is_ip_address
 from proxy.registrar.methods import ALL_METHODS_MASK
 from proxy.registrar.provenance import is_reached_at_register_source, source_and_via_hosts
@@ -146,11 +145,12 @@ def _read_aor(registration: ParsedRegister, to_uri: Uri) -> None:
     """
     if not to_uri.is_sip or not to_uri.user:
         raise BadMessage("Not Found", 404)
-    domain = registration.registrar_rules.domains.local_domain_for_host(to_uri.host)
+    domains = registration.registrar_rules.domains
+    domain = domains.local_domain_for_host(to_uri.host)
     if domain is None:
-        domain = registration.registrar_rules.domains.domain_by_host.get(ANY_HOST)
-        if domain is None:
+        if not domains.accepts_any_domain:
             raise BadMessage("Domain Not Served Here", 404)
+        domain = domains.domain_for_foreign_users
     registration.aor = aor_key(to_uri, domain)
     if to_uri.port or domain != to_uri.host or contains_text(to_uri.user, b"%"):
         legacy_aor = aor_key_of_version_0_1_0(to_uri)
@@ -169,7 +169,7 @@ def _check_request_uri_domain(request_uri: Uri, domain: bytes, rules: RegistrarR
     if (
         not uri_has_host(b"sip:" + request_uri.host, domain)
         and rules.domains.local_domain_for_host(request_uri.host) is None
-        and ANY_HOST not in rules.domains.domain_by_host
+        and not rules.domains.accepts_any_domain
     ):
         raise BadMessage("Not the Registrar of This Domain", 404)
 

@@ -49,10 +49,13 @@ class RegistrarRules:
         tag: bytes = b"",
         use_domain: bool = True,
         hosts: Iterable[bytes] = (),
+        any_domain: bool = False,
         push: PushRules | None = None,
     ) -> None:
         self.domains = (
-            domains if isinstance(domains, Domains) else Domains(domains, use_domain, hosts)
+            domains
+            if isinstance(domains, Domains)
+            else Domains(domains, use_domain, hosts, any_domain)
         )
         self.default_expires = default_expires
         self.min_expires = min_expires

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from proxy.core.next_hop.locate import is_dns_name
-from proxy.registrar.any_domain import ANY_HOST
 from proxy.registrar.push import PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address
@@ -83,10 +82,9 @@ def registrar_options(config: Config, host_names: Sequence[bytes] = ()) -> dict[
     These are the `[registrar]` settings, the node ID, and the push and replication options.
     `host_names` are this machine's host names.
     """
-    wildcard = [ANY_HOST] if config.registrar.any_domain else []
     return {
-        **{name: value for name, value in config.registrar if name != "any_domain"},
-        "hosts": [*host_names, *wildcard],
+        **dict(config.registrar),
+        "hosts": list(host_names),
         "use_domain": config.is_domain_part_of_user_identity,
         "tag": config.location.sharing_tag.encode(),
         "replicated": config.is_data_kind_replicated("location")

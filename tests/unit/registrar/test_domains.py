@@ -5,7 +5,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.limits.bounds import MAX_FALLBACK_LOOKUP_DOMAINS
-from proxy.registrar.any_domain import ANY_HOST
 from proxy.registrar.binding import Binding
 from proxy.registrar.domains import Domains
 from proxy.registrar.methods import ALL_METHODS_MASK, OTHER_METHOD_BIT, methods_mask
@@ -304,7 +303,7 @@ def test_allow_header_maps_to_the_opensips_method_mask():
 def test_any_domain_registers_a_foreign_user_but_keeps_the_domain_foreign(
     registrar, use_domain, aor
 ):
-    registrar.use(hosts=[ANY_HOST], use_domain=use_domain)
+    registrar.use(any_domain=True, use_domain=use_domain)
     request = register(C1, to=b"<sip:alice@elsewhere.org>")
     data = request.data.replace(b"sip:example.com", b"sip:third.org", 1)
     assert registrar.send(parse(data)).aor == aor

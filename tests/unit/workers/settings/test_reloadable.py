@@ -15,7 +15,6 @@ from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits.algorithms import ALGORITHM_RED
 from proxy.limits.source import parse_source_key
-from proxy.registrar.any_domain import ANY_HOST
 from proxy.sip.digest_algorithms import MD5
 from tests.support.features.digest_auth import AuthWorld
 from tests.support.workers.changed_settings import IDLE_LOOP, with_setting
@@ -95,7 +94,7 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
         ALGORITHM_RED,
     ),
     ("registrar", "any_domain", True): (
-        lambda w: ANY_HOST in w.registrar.rules.domains.domain_by_host,
+        lambda w: w.registrar.rules.domains.accepts_any_domain,
         True,
     ),
     ("registrar", "cseq_delay", 5): (lambda w: w.registrar.rules.cseq_delay, 5),
