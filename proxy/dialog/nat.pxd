@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.sip.address cimport Address
-from proxy.sip.headers cimport Via, contact_uri
+from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, uri_has_host, parse_uri
 
@@ -14,7 +14,7 @@ cpdef bytes real_address_for_contact(bytes contact, bytes known_private_uri, Add
 cdef bytes _choose_real_address(bytes contact, bytes private_host, int private_port, Address source)
 @cython.locals(value=bytes, port=int)
 cpdef bytes caller_real_address(Message request, Address source)
-@cython.locals(via=Via, port=int, host=bytes, is_via_wrong=bint)
+@cython.locals(port=int, host=bytes, is_via_wrong=bint)
 cpdef bytes sender_real_address(bytes contact, Message request, Address source)
 @cython.locals(first_octet=bytes, rest=bytes, second_octet=bytes)
 cpdef bint is_private_address(bytes host) except -1

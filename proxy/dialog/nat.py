@@ -86,12 +86,7 @@ def sender_real_address(contact: bytes, request: Message, source: Address) -> by
     if request.via_count > 1:
         return b""
     port = request.sent_by_port() or SIP_PORT
-    host = request.data[request.via_offsets[2] : request.via_offsets[3]]
-    if b":" in host:  # an IPv6 reference, whose spelling the parser normalises
-        via = request.via
-        host = via.host
-    elif host != source.host:
-        host = host.lower()
+    host = request.sent_by_host()
     is_via_wrong = host != source.host or (request.wants_rport() and port != source.port)
     return _choose_real_address(contact, host if is_via_wrong else b"", port, source)
 

@@ -96,6 +96,8 @@ cdef class Message:
     cpdef bytes sent_by(self)
     @cython.locals(offset=int, sent_by_end=int)
     cpdef bytes sent_by_and_branch(self)
+    @cython.locals(host=bytes)
+    cpdef bytes sent_by_host(self)
     cpdef int sent_by_port(self) except -1
     cpdef bint wants_rport(self) except *
     cpdef tuple header_line_offsets(self, int index)

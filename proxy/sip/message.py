@@ -229,6 +229,12 @@ class Message:
             return slice_bytes(self.data, self.via_offsets[2], self.via_offsets[6])
         return self.sent_by() + b";branch=" + self.branch
 
+    def sent_by_host(self) -> bytes:
+        """Return the host of the topmost Via, in lower case and without brackets."""
+        host = slice_bytes(self.data, self.via_offsets[2], self.via_offsets[3])
+        # Only an IPv6 reference needs the slower parser, which normalizes it.
+        return self.via.host if host.startswith(b"[") else host.lower()
+
     def sent_by_port(self) -> int:
         """Return the port of the topmost Via, or 0 if it has none."""
         return self.via_offsets[4]

@@ -75,10 +75,7 @@ class Snapshot:
     @property
     def via_host(self) -> str:
         """The host in the topmost Via, in lower case and without brackets."""
-        message = self._message
-        host = decode_text(message.data[message.via_offsets[2] : message.via_offsets[3]])
-        # Only an IPv6 reference needs the slower parser, which normalizes it.
-        return decode_text(message.via.host) if host.startswith("[") else host.lower()
+        return decode_text(self._message.sent_by_host())
 
     @property
     def via_port(self) -> int | None:
