@@ -81,7 +81,6 @@ from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.header_ids import (
     AUTHORIZATION,
-    CONTACT,
     FROM,
     P_ASSERTED_IDENTITY,
     P_PREFERRED_IDENTITY,
@@ -89,7 +88,7 @@ from proxy.sip.header_ids import (
     REMOTE_PARTY_ID,
     TO,
 )
-from proxy.sip.headers import NameAddr, parse_contacts, parse_name_addr, rewrite_name_addr
+from proxy.sip.headers import NameAddr, parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
 from proxy.sip.sdp import SessionDescription, parse_message_sdp
 from proxy.sip.uri import Uri, parse_uri, uri_with
@@ -162,8 +161,7 @@ class Request(ProxyRequest, Server):
         """True if the sender is behind NAT: its Via or Contact address differs from the source
         address.
         """
-        contacts = parse_contacts(self.message.headers(CONTACT))
-        return is_behind_nat(self.message, self.source, contacts)
+        return is_behind_nat(self.message, self.source, None)
 
     @property
     def description(self) -> SessionDescription:

@@ -174,15 +174,19 @@ def _check_request_uri_domain(request_uri: Uri, domain: bytes, rules: RegistrarR
         raise BadMessage("Not the Registrar of This Domain", 404)
 
 
-def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue]) -> bool:
+def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue] | None) -> bool:
     """Return True if a REGISTER's Via or Contact address differs from its source address.
 
     Requests for its contacts must then go to the source address. A different port alone counts only
     if the phone asked for rport (RFC 3581 §3). Contacts are not compared if the REGISTER came
     through another proxy, because the source is then that proxy.
+
+    If `contacts` is None, the Contact headers are parsed here, unless the host in Via decides.
     """
     if not via_matches_source(request, source):
         return True
+    if contacts is None:
+        contacts = parse_contacts(request.headers(CONTACT))
     if request.wants_rport() and (request.sent_by_port() or SIP_PORT) != source.port:
         return True
     if request.next_header_index(request.first_header_index(VIA)) >= 0:

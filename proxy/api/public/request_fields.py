@@ -32,7 +32,6 @@ from proxy.features.gateways.gateway_sets import find_source_gateway
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.headers import NameAddr, parse_name_addr
 from proxy.sip.message import Message
-from proxy.sip.patching import via_matches_source
 from proxy.sip.uri import parse_uri
 
 
@@ -189,8 +188,7 @@ class RequestFields(Server):
     @property
     def behind_nat(self) -> bool:
         """True if the sender advertises another address than the one it sends from."""
-        request = self._request
-        return not via_matches_source(request.message, request.source) or request.behind_nat
+        return self._request.behind_nat
 
     @property
     def is_from_us(self) -> bool:
