@@ -19,15 +19,8 @@ from typing import Any, Final
 import orjson
 
 from workers.runtime.child import ChildProcessContext
-from workers.settings.contents import (
-    CLUSTER_CONTENTS_DIALOGS,
-    CLUSTER_CONTENTS_GATEWAY_STATES,
-    CLUSTER_CONTENTS_LOCATION,
-    CLUSTER_CONTENTS_SCRIPT_TABLES,
-    CLUSTER_CONTENTS_STORED_REQUESTS,
-    CLUSTER_CONTENTS_SUBSCRIPTIONS,
-    REPLICATED_DATA_KINDS,
-)
+from workers.settings.contents import CLUSTER_CONTENTS_SCRIPT_TABLES, REPLICATED_DATA_KINDS
+from workers.tables.shared_files import SHARED_FILE_SPECS
 
 _STATE_FILE_NAME: Final = "cluster.json"
 
@@ -124,27 +117,16 @@ def read_replicated_table_hash_seeds(process_context: ChildProcessContext) -> li
     """Return the hash seed of each replicated table. A changed seed shows that a table was
     recreated.
     """
-    table_names = [
-        kind.name
-        for kind in REPLICATED_DATA_KINDS
-        if kind.table_id and process_context.config.is_data_kind_replicated(kind.name)
-    ]
-    scripts = (
-        process_context.tables.script_tables.values()
-        if CLUSTER_CONTENTS_SCRIPT_TABLES in table_names
-        else ()
-    )
-    table_by_name = {
-        CLUSTER_CONTENTS_LOCATION: process_context.tables.location,
-        CLUSTER_CONTENTS_DIALOGS: process_context.tables.dialogs,
-        CLUSTER_CONTENTS_GATEWAY_STATES: process_context.tables.gateway_states,
-        CLUSTER_CONTENTS_SUBSCRIPTIONS: process_context.tables.subscriptions,
-        CLUSTER_CONTENTS_STORED_REQUESTS: process_context.tables.requests_awaiting_phones,
-    }
+    config, shared = process_context.config, process_context.tables
     tables = [
-        *(table_by_name[name] for name in table_names if name != CLUSTER_CONTENTS_SCRIPT_TABLES),
-        *scripts,
+        getattr(shared, file.shared_tables_field_name)
+        for kind in REPLICATED_DATA_KINDS  # the state file has the seeds in this order
+        if kind.table_id and config.is_data_kind_replicated(kind.name)
+        for file in SHARED_FILE_SPECS
+        if file.table_id_in_change_log == kind.table_id
     ]
+    if config.is_data_kind_replicated(CLUSTER_CONTENTS_SCRIPT_TABLES):
+        tables += shared.script_tables.values()
     return [0 if table is None else table.hash_seed for table in tables]
 
 

@@ -88,7 +88,7 @@ class ReplicatedDataKind:
     table, such as registrations, or a set of counters, such as those of rate limits.
     """
 
-    name: str  # as in [cluster] contents; for a table, also its field in `SharedTables`
+    name: str  # as in [cluster] contents
     opensips_capability_name: str  # its name in the OpenSIPS clusterer_list_cap output
     # whether it is replicated if `contents` is omitted
     is_replicated_by_default: Callable[[ReplicationConfig], bool]
