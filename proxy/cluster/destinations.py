@@ -43,11 +43,6 @@ class GatewayStateRecord(NamedTuple):
     writer_node: int  # the node that wrote it
     version: int
 
-    @property
-    def written_at_ms(self) -> int:
-        """The wall clock time of the write, in milliseconds."""
-        return self.version >> 16
-
 
 class GatewayStateStore:
     """Reads and writes gateway state, such as health, in a shared memory table that is replicated

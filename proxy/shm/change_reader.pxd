@@ -13,12 +13,10 @@ cdef class TableChange:
     cdef readonly int table
     cdef readonly bytes key
     cdef readonly long long lock_stripe_index
-    cdef readonly uint64_t ring_end_position
 
 
 @cython.locals(change=TableChange)
-cpdef TableChange make_table_change(int table, bytes key, long long stripe=*,
-    uint64_t end_position=*)
+cpdef TableChange make_table_change(int table, bytes key, long long stripe=*)
 
 
 @cython.final

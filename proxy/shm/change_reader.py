@@ -30,12 +30,11 @@ class TableChange:
     (a group of buckets that share one lock) may have changed.
     """
 
-    __slots__ = ("key", "lock_stripe_index", "ring_end_position", "table")
+    __slots__ = ("key", "lock_stripe_index", "table")
 
     table: int
     key: bytes
     lock_stripe_index: int
-    ring_end_position: int  # ring position after this entry
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, TableChange):
@@ -52,21 +51,17 @@ class TableChange:
         return f"<Change of {self.key or self.lock_stripe_index!r} in table {self.table}>"
 
 
-def make_table_change(
-    table: int, key: bytes, stripe: int = -1, end_position: int = 0
-) -> TableChange:
+def make_table_change(table: int, key: bytes, stripe: int = -1) -> TableChange:
     """Create a `TableChange`, the notification that a record in a shared table was written.
 
     The constructor is bypassed for speed, because every REGISTER needs such an object.
 
     If `stripe` is 0 or more, any record under the lock with that index may have changed.
-    `end_position` is the position after this change in the shared change log.
     """
     change = TableChange.__new__(TableChange)
     change.table = table
     change.key = key
     change.lock_stripe_index = stripe
-    change.ring_end_position = end_position
     return change
 
 
@@ -109,15 +104,9 @@ class ChangeReader:
                 break
             if state == _ENTRY_ANY_RECORD_IN_STRIPE_CHANGED:
                 stripe = int.from_bytes(ring.last_read_key, "little")
-                table_changes.append(
-                    make_table_change(ring.last_read_table_id, b"", stripe, ring.next_read_position)
-                )
+                table_changes.append(make_table_change(ring.last_read_table_id, b"", stripe))
             else:
-                table_changes.append(
-                    make_table_change(
-                        ring.last_read_table_id, ring.last_read_key, -1, ring.next_read_position
-                    )
-                )
+                table_changes.append(make_table_change(ring.last_read_table_id, ring.last_read_key))
         return table_changes
 
     def read_next_entry(self, now_ms: int) -> int:

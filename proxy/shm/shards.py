@@ -71,8 +71,3 @@ class ShardTable:
         copied = ShardTable.create(None, 1)
         copied.distribute_shards([self.owning_worker(shard) for shard in range(SHARD_COUNT)])
         return copied
-
-    @property
-    def shard_count(self) -> int:
-        """The number of shards, the fixed subsets into which the Call-ID hashes are divided."""
-        return SHARD_COUNT

@@ -337,9 +337,6 @@ INITIAL_TRANSITIONS: dict[
     TransactionMachine.SERVER_INVITE: (_State.PROCEEDING, ()),
     TransactionMachine.SERVER_NON_INVITE: (_State.TRYING, ()),
 }
-STIMULI_BY_MACHINE: dict[TransactionMachine, tuple[Stimulus, ...]] = {
-    machine: tuple(next(iter(table.values()))) for machine, table in TRANSITION_TABLES.items()
-}
 
 
 def flatten_transition_table(

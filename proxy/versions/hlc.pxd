@@ -1,7 +1,6 @@
 cimport cython
 
 cdef int _LOGICAL_COUNTER_BITS
-cdef unsigned long long _LOGICAL_COUNTER_MASK
 cdef unsigned long long _MILLISECONDS_MASK
 cdef unsigned long long _MAX_VERSION
 
@@ -19,4 +18,3 @@ cdef class HybridClock:
 
 
 cpdef unsigned long long version_timestamp_ms(unsigned long long version)
-cpdef unsigned long long version_counter(unsigned long long version)

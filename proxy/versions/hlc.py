@@ -10,7 +10,6 @@ from __future__ import annotations
 from proxy.errors import RecordVersionsExhausted
 
 _LOGICAL_COUNTER_BITS = 16
-_LOGICAL_COUNTER_MASK = 0xFFFF
 _MILLISECONDS_MASK = 0xFFFF_FFFF_FFFF
 _MAX_VERSION = 0xFFFF_FFFF_FFFF_FFFF
 
@@ -57,10 +56,3 @@ class HybridClock:
 def version_timestamp_ms(version: int) -> int:
     """Return the wall clock part of a version, in milliseconds."""
     return version >> _LOGICAL_COUNTER_BITS
-
-
-def version_counter(version: int) -> int:
-    """Return the low 16 bits of a record version. This counter orders the changes that have the
-    same millisecond timestamp.
-    """
-    return version & _LOGICAL_COUNTER_MASK

@@ -36,14 +36,12 @@ def test_reader_skips_its_own_change_only_if_it_is_next():
     for size, units in ((1, 1), (48, 1), (49, 2), (104, 2), (105, 3), (MAX_KEY_BYTES, 18)):
         key, other, ends = b"k" * size, ChangeReader(ring), ring.head_position + units
         assert reader.skip_own_change(key, ring.append_change(1, key))
-        assert [(change.key, change.ring_end_position) for change in other.read_changes(9, 0)] == [
-            (key, ends)
-        ]
+        assert [change.key for change in other.read_changes(9, 0)] == [key]
+        assert other.position == ends
         assert reader.position == ring.last_appended_position == ends
     ends = ring.append_change_of_lock_stripe(1, 1_023)
-    assert [
-        (change.lock_stripe_index, change.ring_end_position) for change in reader.read_changes(9, 0)
-    ] == [(1_023, ends)]
+    assert [change.lock_stripe_index for change in reader.read_changes(9, 0)] == [1_023]
+    assert reader.position == ends
     ring.append_change(1, b"another's")
     ends = ring.append_change(1, b"k")
     assert not reader.skip_own_change(b"k", ends)

@@ -264,11 +264,7 @@ def test_moved_shard_survives_reopening_the_file(tmp_path):
             shards.assign_shard(shard, 0)
     shards.arena.close()
     again = ShardTable.from_arena(Arena.open_exclusive(path))
-    assert (again.owning_worker(7), again.owning_worker(1031), again.shard_count) == (
-        1000,
-        1000,
-        1024,
-    )
+    assert (again.owning_worker(7), again.owning_worker(1031)) == (1000, 1000)
 
 
 # -- cluster page ------------------------------------------------------------

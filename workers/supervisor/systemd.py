@@ -53,10 +53,6 @@ class SystemdNotifier:
         """Send READY=1 with a status text, after start-up or after a reload."""
         self._notify(f"READY=1\nSTATUS={status}")
 
-    def notify_status(self, status: str) -> None:
-        """Send the status text that `systemctl status` shows."""
-        self._notify(f"STATUS={status}")
-
     def notify_reloading(self) -> None:
         """Notify systemd that a reload has started."""
         self._notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1_000}")

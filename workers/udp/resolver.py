@@ -1,8 +1,7 @@
 """Non-blocking DNS for a worker: RFC 3263 lookups over c-ares, driven by its epoll loop.
 
-All callbacks run in the calling thread. c-ares reports which sockets to watch (`sockets_to_watch`
-or `on_socket`); the worker calls `process_ready_socket` when one is ready, and `process_timeouts`
-periodically.
+All callbacks run in the calling thread. c-ares reports which sockets to watch (`on_socket`); the
+worker calls `process_ready_socket` when one is ready, and `process_timeouts` periodically.
 """
 
 from __future__ import annotations
@@ -163,10 +162,6 @@ class DnsResolver:
     def outstanding_query_count(self) -> int:
         """The number of DNS queries that are awaiting a response."""
         return len(self.waiting_lookups_by_dns_query)
-
-    def sockets_to_watch(self) -> dict[int, tuple[bool, bool]]:
-        """Return the sockets to watch, as descriptor -> (readable, writable)."""
-        return dict(self._watched_fds)
 
     def resolve(self, host: bytes, port: int, transport: bytes, callback: LookupCallback) -> None:
         """Resolve a next hop to addresses (RFC 3263), and pass the result to `callback`.

@@ -27,7 +27,7 @@ from proxy.limits import bounds
 from proxy.shm.changes import TableChangeRing
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.table_ids import GATEWAY_STATES_TABLE_ID
-from proxy.versions.hlc import HybridClock
+from proxy.versions.hlc import HybridClock, version_timestamp_ms
 from workers.clusterer.replicated import GatewayStateReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 
@@ -80,7 +80,7 @@ def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
         DOWN,
         1,
     )
-    assert record.written_at_ms == NOW
+    assert version_timestamp_ms(record.version) == NOW
     assert list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)) == [record]
     assert (
         list(one.states.records_of_kind(RECORD_KIND_ADMIN_STATE))

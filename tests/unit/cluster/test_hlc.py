@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import RecordVersionsExhausted
-from proxy.versions.hlc import HybridClock, version_counter, version_timestamp_ms
+from proxy.versions.hlc import HybridClock, version_timestamp_ms
 
 LAST = 2**64 - 1
 WALLS = st.integers(0, 2**48 - 2)
@@ -18,9 +18,9 @@ def test_version_consists_of_milliseconds_and_a_counter():
         clock.next_version(1000),
         clock.next_version(1001),
     )
-    assert (version_timestamp_ms(first), version_counter(first)) == (1000, 0)
-    assert (version_timestamp_ms(second), version_counter(second)) == (1000, 1)
-    assert (version_timestamp_ms(third), version_counter(third)) == (1001, 0)
+    assert (version_timestamp_ms(first), first & 0xFFFF) == (1000, 0)
+    assert (version_timestamp_ms(second), second & 0xFFFF) == (1000, 1)
+    assert (version_timestamp_ms(third), third & 0xFFFF) == (1001, 0)
 
 
 def test_wall_clock_going_back_only_increments_the_counter():
@@ -32,9 +32,9 @@ def test_wall_clock_going_back_only_increments_the_counter():
 def test_a_full_counter_carries_into_the_milliseconds():
     clock = HybridClock()
     clock.observe_peer_version(7 << 16 | 0xFFFF, 7)
-    assert version_counter(clock.last_version) == 0xFFFF
+    assert clock.last_version & 0xFFFF == 0xFFFF
     version = clock.next_version(7)
-    assert (version_timestamp_ms(version), version_counter(version)) == (8, 0)
+    assert (version_timestamp_ms(version), version & 0xFFFF) == (8, 0)
 
 
 def test_tick_exceeds_the_floor_even_with_a_slow_clock():

@@ -13,7 +13,6 @@ from proxy.core.signing.signer import Signer
 from proxy.sip.message import Message, parse
 from proxy.transaction.matching import TransactionEntry, TransactionTable, server_transaction_key
 from proxy.transaction.states import (
-    STIMULI_BY_MACHINE,
     TRANSITION_TABLES,
     TransactionMachine,
 )
@@ -22,10 +21,9 @@ from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
 
 @pytest.mark.parametrize("machine", TransactionMachine)
 def test_every_state_handles_every_stimulus(machine):
+    stimuli = set().union(*TRANSITION_TABLES[machine].values())
     for state, row in TRANSITION_TABLES[machine].items():
-        assert tuple(row) == STIMULI_BY_MACHINE[machine] or set(row) == set(
-            STIMULI_BY_MACHINE[machine]
-        ), state
+        assert set(row) == stimuli, state
 
 
 # -- Transaction matching -------------------------------------------------------------------------

@@ -12,7 +12,7 @@ import pytest
 from proxy.cluster.destinations import RECORD_KIND_ADMIN_STATE, GatewayStateStore
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
-from proxy.versions.hlc import HybridClock
+from proxy.versions.hlc import HybridClock, version_timestamp_ms
 from tests.support.calls.world import World
 from workers.control.commands import CommandRegistry
 from workers.runtime.media_relays import (
@@ -94,7 +94,7 @@ def test_rtpengine_enable_gets_current_version(context, of_set):
     (fact,) = GatewayStateStore(context.tables.gateway_states, 2, HybridClock()).records_of_kind(
         RECORD_KIND_ADMIN_STATE
     )
-    assert fact.written_at_ms >= began_ms
+    assert version_timestamp_ms(fact.version) >= began_ms
 
 
 def test_workers_apply_peer_commands_and_ping_unresponsive_relays(context, tmp_path: Path):

@@ -78,7 +78,6 @@ def test_watchdog_interval_is_half_of_period_if_pid_matches(
     ("notify", "expected"),
     [
         (lambda manager: manager.notify_ready("up"), "READY=1\nSTATUS=up"),
-        (lambda manager: manager.notify_status("x"), "STATUS=x"),
         (lambda manager: manager.notify_reloading(), "RELOADING=1\nMONOTONIC_USEC="),
         (lambda manager: manager.notify_stopping(), "STOPPING=1"),
         (lambda manager: manager.notify_watchdog(), "WATCHDOG=1"),

@@ -77,7 +77,6 @@ class Loop:
         if events:
             self.watched[fd] = readable, writable
             self.has_wanted_to_write |= writable
-        assert self.resolver.sockets_to_watch() == self.watched
 
     def tick(self) -> None:
         ready = self.epoll.poll(0.05)
@@ -409,7 +408,7 @@ def test_literals_hosts_file_and_invalid_names_need_no_query(server, tmp_path, m
         resolved: list[NextHopResult] = []
         loop.resolver.resolve(host, 0, b"", resolved.append)
         assert [target.hostport for target in resolved[0].targets] == expected
-    assert loop.resolver.sockets_to_watch() == {}
+    assert loop.watched == {}
 
 
 def replace(file: Path, text: str) -> None:
