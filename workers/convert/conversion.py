@@ -196,10 +196,9 @@ def _convert(
     script_index = ScriptIndex(parsed)
     report = ReportCollector(preprocessor.lines)
     settings = SettingsBuilder(
-        report, preprocessor.defines, script.parent, preprocessor.is_kamailio, interfaces
+        report, script_index, script.parent, preprocessor.is_kamailio, interfaces
     )
-    settings.script = script_index
-    settings.convert_global_settings(parsed.settings)
+    settings.convert_global_settings()
     translator, route_report = translate_routes(
         parsed.blocks,
         preprocessor.lines,
@@ -209,7 +208,7 @@ def _convert(
     report.verdicts_with_line_ranges += route_report.verdicts_with_line_ranges
     report.forced_verdicts_with_line_ranges += route_report.forced_verdicts_with_line_ranges
     title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
-    periodic = find_periodic_routes(parsed.blocks, parsed.settings)
+    periodic = find_periodic_routes(parsed.blocks, script_index)
     clock = build_periodic_functions(
         periodic, parsed.blocks, preprocessor.lines, script_index, translator, report
     )

@@ -35,9 +35,7 @@ class PeriodicRoute(NamedTuple):
     modparam_lines: list[GlobalSetting]
 
 
-def find_periodic_routes(
-    blocks: list[RouteBlock], settings: list[GlobalSetting]
-) -> Iterator[PeriodicRoute]:
+def find_periodic_routes(blocks: list[RouteBlock], script: ScriptIndex) -> Iterator[PeriodicRoute]:
     """Yield all routes that the script runs periodically."""
     for block in blocks:
         name, _, seconds = block.name.partition(",")
@@ -46,9 +44,9 @@ def find_periodic_routes(
         if block.route_type == "startup_route" or block.name.strip('"') == "htable:mod-init":
             yield PeriodicRoute(block, 0, [])
     lines = [
-        (setting, _parse_modparam_fields(setting))
-        for setting in settings
-        if setting.values[:1] == ["rtimer"]
+        (line, dict(re.findall(r"(\w+)\s*=\s*([^;\s]*)", value)))
+        for line, name, value in script.settings
+        if name.startswith("rtimer.")
     ]
     routes = {block.name: block for block in blocks if block.route_type == "route"}
     clocks = {fields["name"]: (line, fields) for line, fields in lines if "name" in fields}
@@ -56,13 +54,6 @@ def find_periodic_routes(
         clock, called = clocks.get(fields.get("timer", "")), routes.get(fields.get("route", ""))
         if clock and called and re.fullmatch(r"[1-9]\d*", clock[1].get("interval", "")):
             yield PeriodicRoute(called, int(clock[1]["interval"]), [clock[0], line])
-
-
-def _parse_modparam_fields(setting: GlobalSetting) -> dict[str, str]:
-    """Parse a modparam value such as `name=ta;interval=60` into a dict."""
-    text = setting.values[2].strip("\"'") if len(setting.values) > 2 else ""
-    pairs = (part.partition("=") for part in text.split(";"))
-    return {name.strip(): value.strip() for name, _, value in pairs if name.strip()}
 
 
 def build_periodic_functions(

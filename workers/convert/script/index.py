@@ -20,6 +20,7 @@ from workers.convert.script.grammar import (
     Variable,
     format_expression,
 )
+from workers.convert.script.reading import normalize_bool_or_hex_setting
 from workers.convert.script.statements import nested_statements
 from workers.convert.script.tokens import NUMBER_TOKEN, STRING_TOKEN, unquote_string_literal
 from workers.convert.script.variable_syntax import (
@@ -68,6 +69,14 @@ class IndexedAssignment(NamedTuple):
     node: AssignStatement
 
 
+class IndexedSetting(NamedTuple):
+    """A core setting NAME, a parameter MODULE.NAME, or the loading of MODULE.so."""
+
+    line: GlobalSetting
+    name: str
+    value: str
+
+
 class ScriptIndex:
     """Answers questions about a script as a whole, such as "does it call save() anywhere?".
 
@@ -75,7 +84,8 @@ class ScriptIndex:
     not. Names defined with `#!define` are replaced by their values.
 
     Attributes:
-        modules: The names of the loaded modules, without directory and ".so".
+        settings: The core settings, modules and module parameters, in script order.
+        custom_parameters: The lines such as `pstn.gw_ip = "10.0.0.1"`.
         is_complete: False if a route has a syntax error, so that its calls are missing.
         has_myself: True if a route has the keyword `myself`.
         strings: The string literals in the routes, except log messages and the regular expressions
@@ -85,7 +95,8 @@ class ScriptIndex:
 
     def __init__(self, parsed: ParsedScript) -> None:
         self.defines = parsed.source.defines
-        self.modules: set[str] = set()
+        self.settings: list[IndexedSetting] = []
+        self.custom_parameters: list[GlobalSetting] = []
         self.is_complete = not any(route.syntax_error for route in parsed.blocks)
         self.has_myself = False
         self.strings: list[str] = []
@@ -110,7 +121,7 @@ class ScriptIndex:
 
     def loads(self, *modules: str) -> bool:
         """Return True if the script loads any of these modules."""
-        return not self.modules.isdisjoint(modules)
+        return any(f"{module}.so" in self._values_by_parameter for module in modules)
 
     def parameter_values(self, name: str) -> list[str]:
         """Return all values of a core setting or of the parameter MODULE.NAME, in script order."""
@@ -168,27 +179,38 @@ class ScriptIndex:
         key = _variable_key(self._parse_variable(variable))
         return [each for each in self._assignments if _variable_key(each.variable) == key]
 
-    def _resolve(self, text: str) -> str:
-        return self.defines[text].strip().strip("\"'") if text in self.defines else text
+    def resolve_defines(self, value: str) -> str:
+        """Return a value with the script's defined names substituted and quotes removed."""
+        value = self.defines.get(value.strip(), value).strip()
+        return re.sub(
+            r"\b[A-Z][A-Z0-9_]+\b",
+            lambda match: self.defines.get(match[0], match[0]).strip("\"'"),
+            value.strip("\"'"),
+        )
 
     def _parse_variable(self, text: str) -> ParsedVariable:
         """Parse a variable and normalize its name, so that `$avp(s:x)` equals `$avp(x)`."""
         variable = parse_variable(text)
         name = variable.argument.strip()
         if variable.variable_class == "avp":
-            name = self._resolve(name).removeprefix("s:")
+            name = self.defines.get(name, name).strip().strip("\"'").removeprefix("s:")
         return variable._replace(argument=name)
 
     def _add_setting(self, setting: GlobalSetting) -> None:
-        values = [self._resolve(value).strip("\"'") for value in setting.values]
-        if setting.name.startswith("loadmodule"):
-            self.modules.add(values[0].rpartition("/")[2].removesuffix(".so"))
-        elif setting.name.startswith("modparam") and len(values) > 2:
-            for module in values[0].split("|"):
-                name = f"{module.strip()}.{values[1]}"
-                self._values_by_parameter.setdefault(name, []).append(values[2])
+        first, second, third, *_ = map(self.resolve_defines, [*setting.values, "", "", ""])
+        if setting.name.startswith("modparam"):
+            values = {f"{module.strip()}.{second}": third for module in first.split("|")}
+        elif setting.name.startswith("loadmodule"):
+            values = {f"{first.rpartition('/')[2].removesuffix('.so')}.so": ""}
+        elif "." in setting.name:
+            self.custom_parameters.append(setting)
+            return
         else:
-            self._values_by_parameter.setdefault(setting.name, []).append(values[0])
+            values = {setting.name: first}
+        for name, text in values.items():
+            value = normalize_bool_or_hex_setting(text)
+            self.settings.append(IndexedSetting(setting, name, value))
+            self._values_by_parameter.setdefault(name, []).append(value)
 
     def _add_statement(self, statement: Statement, route: RouteBlock) -> None:
         if isinstance(statement, AssignStatement):

@@ -24,7 +24,7 @@ from workers.convert.output.report import (
     ReportCollector,
 )
 from workers.convert.script.grammar import GlobalSetting
-from workers.convert.script.index import ScriptIndex
+from workers.convert.script.index import IndexedSetting, ScriptIndex
 from workers.convert.script.reading import normalize_bool_or_hex_setting
 from workers.convert.settings.converters import (
     SETTING_CONVERTER_BY_CONVERSION_KIND,
@@ -56,27 +56,24 @@ class SettingValue(NamedTuple):
 class SettingsBuilder:
     """Converts a script's global settings into the sections of sipherd.toml."""
 
-    script: ScriptIndex
-
     def __init__(
         self,
         report: ReportCollector,
-        defines: dict[str, str],
+        script: ScriptIndex,
         script_directory: Path,
         is_kamailio: bool,
         addresses_by_interface: Mapping[str, list[str]],
     ) -> None:
         self.addresses_by_interface = addresses_by_interface  # of this machine
         self.report = report
-        self.defines = defines
+        self.script = script
         self.script_directory = script_directory
         self.is_kamailio = is_kamailio
         # function names, also as `name()` if called without arguments, and `myself`
         self._used_words: set[str] = set()
         self._reason_against_review = ""  # why the current setting is no line to decide
-        self.parsed_script_settings: list[tuple[GlobalSetting, str, str]] = []  # line, name, value
         # the last value of each of the script's settings
-        self.script_setting_values: dict[str, str] = {}
+        self.script_setting_values = {name: value for _, name, value in script.settings}
         self.sections: dict[str, dict[str, SettingValue]] = {}
         self.gateway_sets: dict[str, dict[str, TomlValue]] = {}
         self.members_by_gateway_set: dict[str, dict[str, dict[str, TomlValue]]] = {}
@@ -87,42 +84,34 @@ class SettingsBuilder:
         self.current_script_setting = GlobalSetting("", [], 0, 0)
         self.current_toml_setting_name: str = ""  # what it becomes, such as "[nat] ping"
         self._carried_over: list[tuple[GlobalSetting, str, str]] = []  # line, section, key
-        self.listeners: list[str] = []  # as the script has them
+        self.listeners = [row.value for row in script.settings if row.name in ("listen", "socket")]
         self.referenced_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
         self.pending_tls_listeners: dict[str, TomlValue] = {}
 
     # -- reading ------------------------------------------------------------------------------
 
-    def convert_global_settings(self, settings: list[GlobalSetting]) -> None:
+    def convert_global_settings(self) -> None:
         """Convert core settings, modules and their parameters, and report each line's result."""
-        self.parsed_script_settings = [
-            (setting, name, normalize_bool_or_hex_setting(value))
-            for setting in settings
-            for name, value in self._parse_script_setting_line(setting)
-        ]
-        self.script_setting_values = {name: value for _, name, value in self.parsed_script_settings}
-        self.listeners = [
-            value for _, name, value in self.parsed_script_settings if name in ("listen", "socket")
-        ]
+        for setting in self.script.custom_parameters:
+            self._convert_custom_parameter(setting)
         self._used_words = {"myself"} if self.script.has_myself else set()
         for call in self.script.calls_matching(".*"):
             self._used_words |= {call.name, call.name + "()" * (not any(call.arguments))}
         for name, value in self.script_setting_values.items():
             is_list = name in ("alias", "htable.htable") or name.endswith(("varset", "shvset"))
             self.constants_for_route_translation[f"modparam {name}"] = (
-                "\n".join(self.get_all_script_setting_values(name)) if is_list else value
+                "\n".join(self.script.parameter_values(name)) if is_list else value
             )
-        self._add_default_values()
-        if self.get_all_script_setting_values("dispatcher.list_file") and not any(
-            self.get_all_script_setting_values("dispatcher.db_url")
-        ):
+        defaults = self._add_default_values()
+        has_database = any(self.script.parameter_values("dispatcher.db_url"))
+        if "dispatcher.list_file" in self.script_setting_values and not has_database:
             self.constants_for_route_translation[SCRIPT_PROPERTY_USES_DISPATCHER_FILE] = ""
         # Other settings depend on the listeners, and tls.cfg overrides the parameters of `tls`.
         # An unused module must not choose the database.
         first, last = ("listen", "socket", "alias", "websocket.so"), ("websocket.so", "tls.config")
         rows = sorted(
-            self.parsed_script_settings,
+            defaults + self.script.settings,
             key=lambda row: row[1] in last or bool(self._find_reason_against_review(row[1])),
         )
         for self.current_script_setting, name, value in (row for row in rows if row[1] in first):
@@ -146,9 +135,9 @@ class SettingsBuilder:
                 return f"belongs to the decision on the line that loads {loading}"
         return ""
 
-    def _add_default_values(self) -> None:
-        """Add the original server's defaults for the module parameters that the script does not
-        set. The report attributes each default to its module's `loadmodule` line.
+    def _add_default_values(self) -> list[IndexedSetting]:
+        """Add and return the original server's defaults for the module parameters that the script
+        does not set. The report attributes each default to its module's `loadmodule` line.
         """
         values = self.script_setting_values
         defaults = {
@@ -158,18 +147,14 @@ class SettingsBuilder:
         if self.is_kamailio and "dispatcher.db_url" not in values:
             defaults["dispatcher.list_file"] = "dispatcher.list"
         defaults["uac_registrant.db_url"] = values.get("db_default_url")
-        lines = {name: setting for setting, name, _ in self.parsed_script_settings}
+        lines = {name: setting for setting, name, _ in self.script.settings}
+        added: list[IndexedSetting] = []
         for name, default in defaults.items():
             line = lines.get(f"{name.partition('.')[0]}.so")
             if line and default and name not in values and not self._unmet_precondition(name):
                 values[name] = default
-                self.parsed_script_settings.insert(0, (line, name, default))
-
-    def get_all_script_setting_values(self, name: str) -> list[str]:
-        """Return every value that the script gives the setting `name`, which may occur on several
-        lines.
-        """
-        return [value for _, row_name, value in self.parsed_script_settings if row_name == name]
+                added.insert(0, IndexedSetting(line, name, default))
+        return added
 
     def _unmet_precondition(self, name: str) -> str:
         """Return "" if the setting `name` has an effect in this script. Otherwise return a list of
@@ -190,36 +175,16 @@ class SettingsBuilder:
             for pattern in patterns.split()
         )
 
-    def _parse_script_setting_line(self, setting: GlobalSetting) -> list[tuple[str, str]]:
-        """Return (name, value) for each setting on one line of the script. Names have the form used
-        in tables/settings.py: "module.parameter" for `modparam`, and "module.so" for `loadmodule`.
-        """
-        first, second, third, *_ = map(self.resolve_defines, [*setting.values, "", "", ""])
-        if setting.name.startswith("modparam"):
-            return [(f"{module}.{second}", third) for module in first.split("|")]
-        if setting.name.startswith("loadmodule"):
-            return [(f"{Path(first).name.removesuffix('.so')}.so", "")]
-        if "." not in setting.name:
-            return [(setting.name, first)]
-        # A custom parameter: `pstn.gw_ip = "10.0.0.1" desc "..."` becomes the constant PSTN_GW_IP.
+    def _convert_custom_parameter(self, setting: GlobalSetting) -> None:
+        """Convert `pstn.gw_ip = "10.0.0.1" desc "..."` into the policy constant PSTN_GW_IP."""
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
-        name, text = setting.name.replace(".", "_").upper(), self.resolve_defines(value)
-        is_number = re.fullmatch(r"-?\d+", self.defines.get(value, value))
+        name, text = setting.name.replace(".", "_").upper(), self.script.resolve_defines(value)
+        is_number = re.fullmatch(r"-?\d+", self.script.defines.get(value, value))
         self.constants_for_route_translation[name] = (
             str(int(text)) if is_number else quote_python_string(text)
         )
         lines = setting.first_line, setting.last_line
         self.report.record_verdict(*lines, VERDICT_CONVERTED, f"routing.py, {name}")
-        return []
-
-    def resolve_defines(self, value: str) -> str:
-        """Return a value with the script's defined names substituted and quotes removed."""
-        value = self.defines.get(value.strip(), value).strip()
-        return re.sub(
-            r"\b[A-Z][A-Z0-9_]+\b",
-            lambda match: self.defines.get(match[0], match[0]).strip("\"'"),
-            value.strip("\"'"),
-        )
 
     def convert_setting(self, name: str, value: str) -> None:
         """Convert one script setting by its rule in tables/settings.py."""
@@ -271,7 +236,7 @@ class SettingsBuilder:
 
     def _is_flag_set(self, flag: str) -> bool:
         arguments = (call.constant() for call in self.script.calls("setflag"))
-        return any(text is None or self.resolve_defines(text) == flag for text in arguments)
+        return any(text is None or self.script.resolve_defines(text) == flag for text in arguments)
 
     def _report_setting_conversion_result(
         self, verdict: str, text: str, severity: str = SEVERITY_ROUTING

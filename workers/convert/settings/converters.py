@@ -282,7 +282,7 @@ def _report_module_variable(builder: SettingsBuilder, name: str, value: str) -> 
     script, classes = builder.script, ("avp", "xavp", "xavi", "xavu", "var")
 
     def is_among(variables: Iterable[ParsedVariable]) -> bool:
-        names = (builder.resolve_defines(each.argument).lower() for each in variables)
+        names = (builder.script.resolve_defines(each.argument).lower() for each in variables)
         return any(re.match(rf"(?:[si]:)?{re.escape(wanted)}\b", name) for name in names)
 
     text = f"{name}: the policy does not connect {value} to the module"

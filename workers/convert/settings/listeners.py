@@ -88,7 +88,7 @@ def apply_listener_defaults(builder: SettingsBuilder) -> None:
             builder.get_setting("listen", transport) or _is_transport_disabled(builder, transport)
         ):
             _convert_listener(builder, transport, LOOPBACK_ADDRESS, "", "")
-    hosts = filter(is_unicast_ip, builder.get_all_script_setting_values("advertised_address"))
+    hosts = filter(is_unicast_ip, builder.script.parameter_values("advertised_address"))
     host_by_family = {
         ":" in host: f"[{host.strip('[]')}]" if ":" in host else host for host in hosts
     }
@@ -205,7 +205,7 @@ def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str)
     statements = nested_statements(route.body if route else [])
     conditions = (format_expression(each.test) for each in statements if hasattr(each, "test"))
     tests = re.findall(r'\$Rp != "?(\w+)', " ".join(conditions).partition("ws_handle_handshake")[0])
-    ports = {builder.resolve_defines(port) for port in tests}
+    ports = {builder.script.resolve_defines(port) for port in tests}
     port_by_listener = {
         (transport, address): address.partition("=")[0].rpartition(":")[2]
         for transport in ("tcp", "tls")

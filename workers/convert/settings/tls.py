@@ -74,7 +74,7 @@ def convert_tls_cfg(builder: SettingsBuilder, name: str, value: str) -> None:
 def convert_tls_domains(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert `verify_cert` and `require_cert` of the `tls_mgm` domains. Both are on by default."""
     verify, require = (
-        dict(map(_split_domain, builder.get_all_script_setting_values(f"tls_mgm.{option}_cert")))
+        dict(map(_split_domain, builder.script.parameter_values(f"tls_mgm.{option}_cert")))
         for option in ("verify", "require")
     )
     is_server = builder.get_setting("listen", "tls") or builder.get_setting("listen", "wss")
@@ -99,7 +99,7 @@ def _set_server_verification(builder: SettingsBuilder, name: str, verifies: set[
 def _list_domains(builder: SettingsBuilder, client_or_server: str) -> list[str]:
     return [
         value.partition("=")[0]
-        for value in builder.get_all_script_setting_values(f"tls_mgm.{client_or_server}_domain")
+        for value in builder.script.parameter_values(f"tls_mgm.{client_or_server}_domain")
     ]
 
 
