@@ -34,7 +34,8 @@ def test_calls_have_resolved_arguments_and_exclude_comments_and_log_text(index):
 
 
 def test_modules_and_parameters_are_found_by_name(index):
-    assert index.loads("usrloc") and not index.loads("auth_db")
+    assert index.loads("usrloc")
+    assert not index.loads("auth_db")
     assert index.parameter_values("auth_db.use_domain") == ["1"]
 
 

@@ -334,6 +334,46 @@ def test_each_tls_domain_has_its_own_verification(tmp_path, options, verifies_se
     assert decision in decisions if decision else not decisions
 
 
+def test_tls_cfg_is_read_line_by_line(tmp_path):
+    (tmp_path / "my server.pem").touch()
+    (tmp_path / "tls.cfg").write_text(
+        '[server:default] # all\ncertificate = "my server.pem" # new\n'
+        "ca_list =\nrequire_certificate = yes\n[client:default]\nverify_certificate = disabled\n"
+    )
+    settings, said = convert_settings(tmp_path, KAMAILIO + modparam("tls.config", "tls.cfg") + MAIN)
+    assert settings["tls"]["certificate"].endswith("my server.pem")
+    assert settings["tls"]["verify_servers"] is False
+    assert "not an option: ca_list =" in said
+    assert "require_certificate" in said
+
+
+@pytest.mark.parametrize(
+    ("head", "trigger"),
+    [
+        (modparam("acc.report_ack", 1) + modparam("acc.log_flag", 1), "route[A] { setflag(1); }"),
+        (modparam("acc.early_media", 1) + modparam("acc.log_flag", 1), "route[A] { $mf = 2; }"),
+        (modparam("path.enable_r2", 1), "route[A] { add_path(); }"),
+        (modparam("rr.ignore_sips", 1), "route[A] { record_route(); }"),
+        (modparam("registrar.path_use_received", 1), modparam("registrar.use_path", 1)),
+        (
+            modparam("mid_registrar.outgoing_expires", 60) + "route[A] { mid_registrar_save(); }\n",
+            modparam("mid_registrar.mode", 1),
+        ),
+        ('loadmodule "ldap.so"\n', 'route[A] { ldap_search("a"); }'),
+    ],
+)
+def test_setting_is_reported_only_if_it_can_take_effect(tmp_path, head, trigger):
+    assert convert_settings(tmp_path, head + MAIN)[1] == ""
+    assert head.partition("\n")[0] in convert_settings(tmp_path, head + trigger + MAIN)[1]
+
+
+def test_domain_with_subdomains_is_local_and_reported(tmp_path):
+    head = KAMAILIO + modparam("corex.alias_subdomains", "example.org:5060")
+    settings, said = convert_settings(tmp_path, head + MAIN)
+    assert "example.org" in settings["node"]["domains"]
+    assert "add the subdomains" in said
+
+
 def test_tls_cfg_overrides_the_parameters(tmp_path):
     sections = "[server:default]\ncertificate=tls.cfg\n[client:default]\nverify_certificate=yes"
     (tmp_path / "tls.cfg").write_text(sections)

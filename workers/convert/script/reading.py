@@ -18,8 +18,8 @@ M4_TIMEOUT_S: Final = 20
 # disabled m4 builtins that have side effects
 _UNSAFE_M4_BUILTINS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")
 _BOOLEAN_BY_WORD: Final = {
-    **dict.fromkeys(("yes", "on", "true", "enable"), "1"),
-    **dict.fromkeys(("no", "off", "false", "disable"), "0"),
+    **dict.fromkeys(("yes", "on", "true", "enable", "enabled"), "1"),
+    **dict.fromkeys(("no", "off", "false", "disable", "disabled"), "0"),
 }
 
 

@@ -168,8 +168,14 @@ class SettingsBuilder:
         return ""
 
     def _uses_any(self, patterns: str) -> bool:
-        """Return True if one of the patterns matches a called function, or a `setting=value`."""
-        values = [f"{key}={value}" for key, value in self.script_setting_values.items()]
+        """Return True if one of the patterns matches a called function, or a `setting=value`. A
+        parameter that names a flag counts only if a route sets that flag.
+        """
+        values = [
+            f"{key}={value}"
+            for key, value in self.script_setting_values.items()
+            if not key.endswith("_flag") or self._is_flag_set(value)
+        ]
         return any(
             fnmatch.filter(values if "=" in pattern else self._used_words, pattern)
             for pattern in patterns.split()
@@ -235,7 +241,9 @@ class SettingsBuilder:
                 self.report_setting_has_no_effect(reason)
 
     def _is_flag_set(self, flag: str) -> bool:
-        arguments = (call.constant() for call in self.script.calls("setflag"))
+        if not self.script.is_complete or self.script.assignments("mf", "mF"):
+            return True
+        arguments = {call.constant() for call in self.script.calls("setflag")}
         return any(text is None or self.script.resolve_defines(text) == flag for text in arguments)
 
     def _report_setting_conversion_result(

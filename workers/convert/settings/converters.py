@@ -147,6 +147,12 @@ def _convert_use_domain(builder: SettingsBuilder, name: str, value: str) -> None
     _convert_boolean(builder, name, value)
 
 
+def _convert_subdomains(builder: SettingsBuilder, name: str, value: str) -> None:
+    listeners.convert_alias(builder, name, value)
+    if not is_unicast_ip(value):
+        builder.report_setting_needs_review(f"add the subdomains of {value} to [node] domains")
+
+
 def _convert_path_mode(builder: SettingsBuilder, name: str, value: str) -> None:
     values = builder.script_setting_values
     mode = {"0": "off", "1": "lazy"}.get(values.get("registrar.path_mode", "2"), "strict")
@@ -375,6 +381,7 @@ SETTING_CONVERTER_BY_CONVERSION_KIND: Final[
     "listener": listeners.convert_listeners,
     "websocket": listeners.convert_websocket_listeners,
     "domain": listeners.convert_alias,
+    "subdomains": _convert_subdomains,
     "advertised": listeners.check_advertised_address,
     "column_name": _check_column_name,
     "sql_only": _convert_usrloc_sql_only_mode,

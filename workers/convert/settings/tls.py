@@ -61,14 +61,24 @@ def convert_tls_cfg(builder: SettingsBuilder, name: str, value: str) -> None:
     sections.sort(key=lambda item: (item[0][:1].lower() != "s", not item[0].endswith("default")))
     for title, text in sections:
         side = "server" if title[:1].lower() == "s" else "client"
-        pairs = re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s#]+)", text)
-        options = {key.lower(): normalize_bool_or_hex_setting(option) for key, option in pairs}
+        options = _parse_options(builder, path.name, text)
         if side == "client":
             switches = map(options.get, ("verify_certificate", "require_certificate"))
             verifies[title.partition(":")[2].strip()] = not {*switches} <= {None, "0"}
         for key, option in options.items():
             builder.convert_setting(f"tls.{side}_{key}", option)
     _set_server_verification(builder, name, {*verifies.values()})
+
+
+def _parse_options(builder: SettingsBuilder, file: str, section: str) -> dict[str, str]:
+    """Return the options in a section of tls.cfg, and report the lines that are no option."""
+    options = {}
+    for line in re.findall(r"(?m)^\s*([^#\s].*)", section):
+        if match := re.fullmatch(r"""(\w+)\s*=\s*("[^"]+"|'[^']+'|[^"'\s#]+)\s*(?:#.*)?""", line):
+            options[match[1].lower()] = normalize_bool_or_hex_setting(match[2].strip("\"'"))
+        else:
+            builder.report_setting_needs_review(f"{file}: not an option: {line}", SEVERITY_SECURITY)
+    return options
 
 
 def convert_tls_domains(builder: SettingsBuilder, name: str, value: str) -> None:

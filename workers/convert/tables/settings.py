@@ -39,6 +39,8 @@ SETTING_TABLE_TEXT: Final = """
     advertised_address advertised_port
 [node] domains | domain
     alias
+[node] domains | subdomains
+    corex.alias_subdomains
 [workers] udp | number
     children udp_workers workers
 [storage] urls | database
@@ -215,12 +217,14 @@ sipherd does the same | nothing
     dispatcher.xavp_*_mode=0 acc.detect_direction=0 drouting.use_domain=1 path.use_received=0
     ratelimit.default_algorithm=TAILDROP http_client.verify_peer=1 http_client.verify_host=2
     rest_client.ssl_verifypeer=1 rest_client.ssl_verifyhost=1 permissions.load_backends=3
+    tcp_crlf_ping=1 nathelper.append_sdp_oldmediaip=0
 this is the default, which the conversion assumes | nothing
     cfgengine=native cfgengine=default nathelper.nat_addr_mode=1 uac.reg_active=1 phone2tel=1
     http_client.httpredirect=0 tm.unmatched_cancel=0 usrloc.expires_type=0 auth.one_time_nonce=0
     domain.domain_attrs_table=domain_attrs drouting.force_dns=1 registrar.path_use_received=0
     tls.tls_disable_compression=1 tls.renegotiation=0 usrloc.db_update_as_insert=0
     usrloc.handle_lost_tcp=0 permissions.load_backends=65535 rtpengine.setid_default=0
+    usrloc.close_expired_tcp=0 rr.ignore_sips=0 path.enable_r2=0
 the routing logic is in a KEMI script, which is not converted | missing safety
     cfgengine
 tunes the old server's processes, memory, caches or database access | nothing
@@ -240,7 +244,8 @@ tunes the old server's processes, memory, caches or database access | nothing
     tls.ssl_*_buffers tls.session_cache auth.nc_array_* auth.nid_pool_no auth.otn_in_flight_*
     usrloc.db_timer_clean uac.reg_gc_interval usrloc.restart_persistency=load-from-sql
     dialog.end_timeout nathelper.natping_p* topos.db_url topos.storage topos_redis.* db_*.timeout
-    db_*.retries
+    db_*.retries usrloc.db_ops_ruid usrloc.db_insert_update usrloc.db_check_update pv_cache_limit
+    tls_mgm.tls_library
 concerns only the old server's log; see [log] | nothing
     debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
     rr.enable_socket_mismatch_warning acc.cdr_facility pike.pike_log_level tls.tls_log tls.tls_debug
@@ -318,13 +323,19 @@ a CDR's `duration` counts from the answer; it counted from the INVITE | missing 
     acc.cdr_start_on_confirmed
 sipherd caches DNS records for their TTL, so it finds a changed address later | missing comfort
     use_dns_cache=0 dns_cache_init=0
+it affects only the onsend_route, which is reported | nothing
+    onsend_route_reply
+it only sends events to subscribers; one that subscribes over MI needs [webhook] | missing comfort
+    event_datagram.so event_stream.so event_rabbitmq.so event_xmlrpc.so
+after its contact has expired, a connection stays open until it is idle | missing comfort
+    usrloc.close_expired_tcp
 sipherd hands out no GRUUs | missing comfort
     registrar.gruu_enabled registrar.disable_gruu
 sipherd has its own rules for this | missing comfort
     dns_* *_dns_* mhomed auto_aliases tcp_*_timeout sip_warning tm.T?_timer tm.retr_timer?
     rr.enable_double_rr maxfwd.max_limit nathelper.*ping* *.*probing_*
     nathelper.remove_on_timeout_bflag dispatcher.ds_ping_* dispatcher.ds_inactive_threshold
-    dispatcher.options_reply_codes auth.disable_nonce_check rtpengine.rtpengine_*tout
+    dispatcher.options_reply_codes auth.disable_nonce_check rtpengine.rtpengine_*tout*
     rtpengine.rtpengine_retr rest_client.connection_timeout tm.auto_inv_100 tm.auto_100trying
     tm.cancel_b_method tm.ruri_matching tm.via1_matching websocket.cors_mode dialog.detect_spirals
     topology_hiding.force_dialog uac.force_dialog uac.reg_retry_interval drouting.persistent_state
@@ -369,14 +380,15 @@ _MODULES_INERT_ON_LOAD: Final = """
 acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
 cfgutils corex counters db_flatstore db_http db_mongodb db_mysql db_postgres db_redis db_sqlite
 db_text debugger dialog dialplan dispatcher diversion domain drouting enum event_route event_routing
-exec fraud_detection geoip2 gflags group htable http_async_client http_client ipops jansson
-janssonrpcc json keepalive kemix kex lcr load_balancer mangler math mathops maxfwd mid_registrar
-mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path pdt permissions pike pipelimit
-proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss pv ratelimit regex registrar
-rest_client rr rtimer rtp_relay rtpengine rtpproxy sanity sctp sdpops secfilter secsipid signaling
-sip_i sipmsgops siptrace siputils sl speeddial sqlops sst statistics stun tcpops textops textopsx
-tls tls_openssl tls_wolfssl tm tmx topology_hiding tracer tsilo uac uac_auth uac_redirect
-uac_registrant uri uri_db userblacklist userblocklist usrloc utils uuid xlog xml
+exec fraud_detection geoip geoip2 gflags group htable http_async_client http_client ipops jansson
+janssonrpcc json jwt keepalive kemix kex lcr load_balancer mangler math mathops maxfwd mid_registrar
+mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path pdt permissions phonenum pike
+pipelimit posops proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss pv ratelimit
+regex registrar rest_client rr rtimer rtjson rtp_relay rtpengine rtpproxy sanity sctp sdpops
+secfilter secsipid signaling sip_i sipmsgops sipt siptrace siputils sl smsops speeddial sqlops sst
+statistics stun tcpops textops textopsx tls tls_openssl tls_wolfssl tm tmx topology_hiding tracer
+tsilo uac uac_auth uac_redirect uac_registrant uri uri_db userblacklist userblocklist usrloc utils
+uuid xlog xml
 """
 
 # What applies if a script loads a module without setting a parameter, where sipherd's default is
@@ -406,17 +418,24 @@ KAMAILIO_AND_OPENSIPS_MODPARAM_DEFAULTS: Final = {
 SCRIPT_FEATURES_NEEDED_BY_SETTINGS: Final = {
     "acc.cdr_start_on_confirmed acc.cdrs_table acc.cdr_*_id": "acc.cdr_enable=1",
     "acc.cdr_start_on_confirmed": "dlg_manage set_dlg_profile dialog.dlg_flag=*",
-    "acc.early_media acc.report_ack": "do_accounting acc_* acc.*_flag=* acc.cdr_enable=1",
+    "acc.early_media acc.report_ack": "do_accounting acc_* acc.*_flag=*",
     "b2b_*.*": "b2b_* ua_session_*",
     "domain.register_myself": "myself is_myself",
     "drouting.use_domain drouting.default_group": "do_routing()",
+    "ldap.*": "ldap_* h350_*",
     "mid_registrar.*": "mid_registrar_*",
+    "mid_registrar.outgoing_expires": "mid_registrar.mode=[!0]*",
     "msilo.*": "m_store m_dump",
     "nat_traversal.keepalive_*": "nat_keepalive",
+    "path.enable_r2": "add_path*",
     "permissions.load_backends=1": "allow_trusted",
     "presence*.* xcap.*": "handle_subscribe handle_publish pres_* rls_*",
     "proto_hep.hep_id tracer.*": "trace sip_trace hlog",
     "rr.append_fromtag": "is_direction",
+    "rr.ignore_sips": "record_route*",
+    "registrar.path_use_received": "registrar.use_path=[!0]*",
+    "statsd.*": "statsd_*",
+    "stirshaken.* stir_shaken.*": "stirshaken_* stir_shaken_*",
     "rtpproxy.*": "*rtpproxy* *rtp_proxy* rtp_relay_*",
     "siptrace.duplicate_uri": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]*",
     "siptrace.*": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]* sip_trace* hlog",
