@@ -20,6 +20,7 @@ from workers.convert.language.arguments import (
     translate_argument,
     translate_argument_to_str,
 )
+from workers.convert.language.assignments import emit_lookup_with_outputs
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.outcomes import Outcome, outcome_of_result
@@ -31,6 +32,7 @@ from workers.convert.language.scope import (
     ROUTING_PHASE_REQUEST,
     TranslationScope,
 )
+from workers.convert.language.variable_reads import python_for_received_message
 from workers.convert.language.variables import (
     translate_interpolated_string,
     translate_variable,
@@ -39,12 +41,14 @@ from workers.convert.output.code import (
     ATOM_PRECEDENCE,
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
+    STR_TYPE,
     TRUE_LITERAL,
     PythonExpression,
     as_int,
     as_str,
     logical_and,
     negate_expression,
+    parse_expression,
 )
 from workers.convert.script.grammar import Call
 from workers.convert.script.tokens import parse_script_number
@@ -324,18 +328,36 @@ def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:
     return TRUE_LITERAL
 
 
+# {sdp} stands for the received SDP, and {0} for the argument.
+_SDP_TEST_TEMPLATES: Final = {
+    "sdp_with_media": "{0}.lower() in media_fields({sdp}.lower(), 0, 1)",
+    "sdp_with_transport": "{0}.lower() in media_fields({sdp}.lower(), 2, 3)",
+    "sdp_with_transport_like": '{0} in " ".join(media_fields({sdp}, 2, 3))',
+    "sdp_with_codecs_by_name": "has_codec({sdp}, {0})",
+}
+
+
+def _convert_sdp_read(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate the functions that test the received SDP, or copy from it into an AVP."""
+    scope.add_request_facts(STATE_SCRIPT_TESTED_FOR_BODY)
+    sdp = f"sdp_of({python_for_received_message(scope)})"
+    if template := _SDP_TEST_TEMPLATES.get(call.name):
+        value = translate_argument_to_str(scope, call).as_parenthesized_operand(ATOM_PRECEDENCE)
+        return parse_expression(template.format(value, sdp=sdp), BOOL_TYPE)
+    code = f"non_null({sdp} or None)"
+    if call.name == "sdp_get_line_startswith":
+        code = f"sdp_lines({sdp}, {translate_argument_to_str(scope, call, 1).text})"
+    output = {argument_text(scope, call): PythonExpression("found[0]", STR_TYPE)}
+    return emit_lookup_with_outputs(scope, code, output)
+
+
 def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate the script functions that inspect the SDP, such as `sdp_with_media()`, and those
-    that keep or remove codecs.
-    """
+    """Translate `is_audio_on_hold()` and the functions that keep or remove codecs."""
     sdp = f"{request_or_reply_variable_name(scope)}.sdp"
     scope.add_request_facts(STATE_SCRIPT_TESTED_FOR_BODY)
     if call.name == "is_audio_on_hold":
         return PythonExpression(f"{sdp}.is_hold", BOOL_TYPE)
     value = translate_argument_to_str(scope, call).as_parenthesized_operand(ATOM_PRECEDENCE)
-    if call.name == "sdp_with_media":
-        test = f"any(stream.kind == {value}.lower() for stream in {sdp}.streams)"
-        return PythonExpression(test, BOOL_TYPE)
     warn_if_change_affects_all_branches(scope, "body")
     method = "keep_codecs" if "keep" in call.name else "remove_codecs"
     code = PythonExpression(f'{sdp}.{method}(*{value}.replace(",", " ").split())', BOOL_TYPE)
@@ -354,4 +376,5 @@ CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "anchor_media": _convert_anchor_media,
     "media_set": _convert_media_set,
     "sdp": _convert_sdp,
+    "read_sdp": _convert_sdp_read,
 }

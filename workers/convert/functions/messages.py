@@ -440,12 +440,12 @@ def _convert_substitute(scope: TranslationScope, call: Call) -> PythonExpression
     is_limited = not any(map(_is_header_managed_by_sipherd, headers)) and "$" not in f"{headers}"
     is_limited &= not re.search(r"(?<!\\)\$[a-z(]", rule[1:].partition(rule[:1] or "/")[0])
     if not is_limited or not (
-        code := build_substitution(scope, PythonExpression(target, STR_TYPE), rule)
+        code := build_substitution(scope, PythonExpression(target, STR_TYPE), rule, function)
     ):
         return reject_script_function_call(
             scope, call, "edit the message in Python: request.headers, request.sdp"
         )
-    return PythonExpression(function + code.text.removeprefix("substitute"), BOOL_TYPE)
+    return PythonExpression(code.text, BOOL_TYPE)
 
 
 CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {

@@ -29,6 +29,7 @@ from workers.convert.language.scope import (
     TranslationScope,
 )
 from workers.convert.language.script_variables import avp_stack, build_json_field, sql_result_key
+from workers.convert.language.transformations import build_substitution
 from workers.convert.language.variable_reads import (
     MSG_APPLY_CHANGES_USED_MARKER,
     python_for_received_message,
@@ -139,6 +140,18 @@ def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
     return pattern if is_unsupported(pattern) else code
 
 
+def _convert_search_hf(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `search_hf(name, pattern, flags)` for the first, the last or all header lines."""
+    name, flags = argument_text(scope, call), argument_text(scope, call, 2)
+    if not re.fullmatch(r"[\w.-]+", name) or "$" in flags:
+        return _report_unsupported_arguments(scope, call)
+    pattern = translate_pattern(scope, scope.translate_as_value(call.arguments[1]), by_line=True)
+    lines = f'{python_for_received_message(scope)}.headers.get_all("{name}")'
+    lines += {"f": "[:1]", "l": "[-1:]"}.get(flags[:1], "")
+    code = f"any(matches(text, {pattern.text}, re.I | re.M) for text in {lines})"
+    return pattern if is_unsupported(pattern) else PythonExpression(code, BOOL_TYPE)
+
+
 def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `pcre_match(text, pattern)` with the flags that the regex module's options set."""
     text = _translate_string_arguments(scope, call)[0]
@@ -226,6 +239,18 @@ def _convert_unset(scope: TranslationScope, call: Call) -> PythonExpression:
         return TRUE_LITERAL
     stack = avp_stack(scope, parsed)
     return PythonExpression(f"delete_avp({stack}, every={bool(flags)})", BOOL_TYPE)
+
+
+def _convert_avp_subst(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate Kamailio's `avp_subst("$avp(name)", "/pattern/replacement/")`."""
+    variable = argument_text(scope, call)
+    if scope.is_kamailio and re.fullmatch(r"\$avp\([\w:-]+\)", variable):
+        translate_variable(scope, variable)  # reports an AVP that only a module sets
+        stack = PythonExpression(avp_stack(scope, parse_variable(variable)), STR_TYPE)
+        rule = argument_text(scope, call, 1)
+        if code := build_substitution(scope, stack, rule, "change_avp"):
+            return PythonExpression(code.text, BOOL_TYPE)
+    return scope.report_unsupported(format_expression(call), "use re.sub()", SEVERITY_SECURITY)
 
 
 def _convert_printf(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -339,11 +364,13 @@ _SCRIPT_FUNCTIONS_PER_TRANSLATOR: Final[list[tuple[ScriptFunctionTranslator, str
     (convert_log, " ".join(f"{name}/3" for name in LEVEL_BY_FUNCTION)),
     (_convert_operator, "strlen/1 strempty/1 selval/3"),
     (_convert_search, "search/1 search_body/1"),
+    (_convert_search_hf, "search_hf/3"),
     (_convert_pcre_match, "pcre_match/2"),
     (_convert_is_present_hf, "is_present_hf/1"),
     (_convert_apply_changes, "msg_apply_changes/0"),
     (_convert_is_set, "is_avp_set/1 pv_isset/1"),
     (_convert_unset, "avp_delete/1 pv_unset/1"),
+    (_convert_avp_subst, "avp_subst/2"),
     (_convert_printf, "avp_printf/2 pv_printf/2"),
     (_convert_dialog_value, "store_dlg_value/2 fetch_dlg_value/2"),
     (_convert_json_get, "jansson_get/3 jansson_get_field/3 json_get_field/3 json_get_string/3"),

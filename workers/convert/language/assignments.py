@@ -20,15 +20,18 @@ from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import modparam_using_variable, write_script_variable
 from workers.convert.language.variables import (
     SCRIPT_VARIABLE_CLASSES,
+    resolved_variable_name,
     script_constant_value,
     translate_format_string,
 )
 from workers.convert.output.code import (
+    ANY_TYPE,
     BOOL_TYPE,
     INT_TYPE,
     NULLABLE_TYPES,
     TRUE_LITERAL,
     PythonExpression,
+    as_int,
     as_str,
     negate_expression,
 )
@@ -73,6 +76,9 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
     elif setting:
         scope.add_report_note(f"{target}: its effect through {setting} is not converted")
     is_valid = _build_operand_not_null_test(scope, value, statement.operator == "+=")
+    if statement.operator == "=" and (path := re.fullmatch(r"\$json\((\w+)/([\w/-]+)\)", target)):
+        target = f"$json({path[1]})"
+        code = _build_json_with_member(scope, target, path[2], code)
     if is_valid == TRUE_LITERAL:
         emit_variable_assignment(scope, target, code)
     else:
@@ -80,6 +86,18 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
     if not scope.is_kamailio:  # there, an assignment has a return code too
         scope.return_code = PythonExpression("1", INT_TYPE)
         scope.function_with_unknown_error_code = ""
+
+
+def _build_json_with_member(
+    scope: TranslationScope, variable: str, path: str, value: PythonExpression
+) -> PythonExpression:
+    """Return the new text of a `$json` variable whose member at `path` is assigned."""
+    name = resolved_variable_name(scope, parse_variable(variable))
+    if name not in scope.current_function.assigned_variables:
+        scope.add_report_note(f"{variable} does not keep the value of an earlier request")
+    document, keys = scope.translate_as_value(Variable(variable)), path.replace("/", '", "')
+    member = as_int(value) if value.kind == BOOL_TYPE else value
+    return PythonExpression(f'with_json_member({document.text}, {member.text}, "{keys}")', ANY_TYPE)
 
 
 def _compares_calculation(value: Expression) -> bool:

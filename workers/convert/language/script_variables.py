@@ -55,7 +55,8 @@ _MEMBER_TYPES_BY_UNION_TYPE: Final = {
     STR_OR_INT_TYPE: {STR_TYPE, INT_TYPE},
     ANY_TYPE: {STR_TYPE, INT_TYPE, NONE_TYPE},
 }
-_XAVP_NAME_PATTERN: Final = re.compile(r"\w+(?:\[([^\]]+)\])?(?:=>(\w+)(?:\[0\])?)?")
+# Kamailio does not expand a variable in a field's name.
+_XAVP_NAME_PATTERN: Final = re.compile(r"\w+(?:\[([^\]]+)\])?(?:=>(\$?\w+)(?:\[0\])?)?")
 _SUPPORTED_AVP_MODPARAMS: Final = ("auth.username_spec", "auth.password_spec", "load_credentials")
 # AVPs that modules set without a modparam: auth_db, dispatcher, drouting, load_balancer and others
 _DEFAULT_AVP_NAMES: Final = re.compile(r"rpid|serial_branch|(?:ds|lb|qr|cc|mp|_+)_\w+|0x\w+")
@@ -352,6 +353,7 @@ def write_script_variable(
         or (variable.subscript and variable.variable_class != "avp")
     ):
         reason = "only whole variables with a constant name can be assigned"
+        reason += ", or `$json(name/key) = value`" * is_member
         scope.emit_side_effects(scope.report_unsupported(text, reason))
         return
     name = resolved_variable_name(scope, variable)
@@ -391,12 +393,11 @@ def write_script_variable(
 
 
 def _has_fields(scope: TranslationScope, root: ParsedVariable) -> bool:
-    """Return True if the script uses a field of an XAVU, as in `$xavu(root=>field)`."""
-    used = [
-        *scope.script.reads("xavu"),
-        *(each.variable for each in scope.script.assignments("xavu")),
-    ]
-    return any(each.argument.startswith(f"{root.argument}=>") for each in used)
+    """Return True if the script uses a field of an XAVP or XAVU, as in `$xavu(root=>field)`."""
+    used = scope.script.reads(root.variable_class)
+    used += [each.variable for each in scope.script.assignments(root.variable_class)]
+    pattern = rf"{re.escape(root.argument)}(?:\[.*\])?=>"
+    return any(re.match(pattern, each.argument) for each in used)
 
 
 def _may_statement_run_repeatedly(scope: TranslationScope) -> bool:
@@ -435,6 +436,8 @@ def _write_xavp(
     match = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
     if match and match[2] is None and code.kind == NONE_TYPE and match[1] in (None, "0", "*"):
         scope.emit_line(f'del avps(request, "{name}")[:{"" if match[1] == "*" else 1}]')
+    elif match and not any(match.groups()) and not _has_fields(scope, variable):
+        scope.emit_line(f'push_avp(request, "{name}", {code.text})')
     elif match and match[2] and not variable.argument.endswith("]"):
         index = f", index={translate_index(scope, match[1])}" if match[1] else ""
         scope.emit_line(f'set_xavp(request, "{name}", "{match[2]}", {code.text}{index})')

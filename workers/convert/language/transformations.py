@@ -32,7 +32,6 @@ from workers.convert.output.code import (
 )
 from workers.convert.runtime.values import python_regex
 from workers.convert.script.variable_syntax import split_format_string
-from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
 # How a transformation treats null.
 _NULL_INPUT_STAYS_NULL = "passes"  # the code needs a str, and null stays null
@@ -84,6 +83,7 @@ _COMMON_TRANSFORMATIONS: Final = {
         for name in ("md5", "sha1", "sha256", "sha384", "sha512")
     },
     "s.encode.hexa": _Transformation("encode({0}).hex()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
+    "s.decode.hexa": _Transformation("from_hex({0})", OPTIONAL_STR_TYPE),
     "s.escape.common": _Transformation(
         r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
     ),
@@ -141,10 +141,10 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "param.value,": _substring_transformation('param_value({0}, {1}, {2}, "")', "sc"),
     "nameaddr.uri": _substring_transformation('name_addr({0}, "uri", bare=True)'),
     "nameaddr.name": _substring_transformation('name_addr({0}, "name", bare=True)'),
-    "tobody.uri": _substring_transformation('name_addr({0}, "uri")'),
-    "tobody.display": _substring_transformation('name_addr({0}, "name")'),
-    "tobody.user": _substring_transformation('uri_part(name_addr({0}, "uri") or "", "user")'),
-    "tobody.host": _substring_transformation('uri_part(name_addr({0}, "uri") or "", "host")'),
+    "tobody.uri": _substring_transformation('to_body({0}, "uri")'),
+    "tobody.display": _substring_transformation('to_body({0}, "name")'),
+    "tobody.user": _substring_transformation('uri_part(to_body({0}, "uri") or "", "user")'),
+    "tobody.host": _substring_transformation('uri_part(to_body({0}, "uri") or "", "host")'),
 }
 _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.int": _Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT_TYPE),
@@ -182,7 +182,6 @@ _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
 }
 _REGEX_ALTERNATION_PATTERN: Final = re.compile(r"[^()]*\|[^()]*")
 _END_ANCHOR_OR_WILDCARD_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
-_CONTACT_PATTERN: Final = re.compile(r"(?i)\$\((?:ct|hdr\((?:Contact|m)\)(?:\[[^]]*\])?)\{tobody")
 _BACKSLASH_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
 
@@ -209,12 +208,6 @@ def translate_transformation(
     arguments = _translate_arguments(scope, name, rest, row.argument_types) if row else None
     if row is None or arguments is None:
         return scope.report_unsupported(text, f"unsupported transformation {{{transformation}}}")
-    if name.startswith("tobody.") and _CONTACT_PATTERN.match(text):
-        why = "with several contacts, Kamailio returns null and sipherd reads the first"
-        is_likely = (
-            "REGISTER" in scope.flow_state.possible_sip_methods and not scope.is_in_log_statement
-        )
-        scope.add_report_note(f"{text}: {why}", SEVERITY_ROUTING if is_likely else SEVERITY_MINOR)
     return _apply_transformation(row, code, arguments)
 
 
@@ -284,7 +277,7 @@ def _apply_transformation(
 
 
 def build_substitution(
-    scope: TranslationScope, code: PythonExpression, rule: str
+    scope: TranslationScope, code: PythonExpression, rule: str, helper: str = "substitute"
 ) -> PythonExpression | None:
     """Translate a sed-style `/pattern/replacement/flags` rule; None if it is not understood."""
     if not scope.is_kamailio:
@@ -320,7 +313,7 @@ def build_substitution(
     arguments = (
         f"{regex_literal(f'(?{flags}){pattern}')}, {' + '.join(parts) or chr(34) * 2}{count}"
     )
-    return PythonExpression(f"substitute({as_str(code).text}, {arguments})", OPTIONAL_STR_TYPE)
+    return PythonExpression(f"{helper}({as_str(code).text}, {arguments})", OPTIONAL_STR_TYPE)
 
 
 def _convert_escaped_dollar_sign(escape: re.Match[str]) -> str:

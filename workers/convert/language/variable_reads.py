@@ -147,6 +147,7 @@ int((reply.socket or ":0").rpartition(":")[2]) | {INT_TYPE} | Rp socket_in(port)
 """
 _PYTHON_FOR_KAMAILIO_VARIABLES: Final = f"""
 int(time.time()) | {INT_TYPE} | TS
+name_addr(MESSAGE.headers.get("Route", ""), "uri") | {OPTIONAL_STR_TYPE} | route_uri
 str(port_of(request.original_uri)) | {STR_TYPE} | op
 request.original_uri.params.get("transport", "UDP") | {STR_TYPE} | oP
 """

@@ -161,11 +161,12 @@ def translate_format_part(scope: TranslationScope, part: str | Variable) -> Pyth
     if isinstance(part, str):
         return str_literal(part)
     code = scope.translate_as_value(avoid_number_reformatting(part))
-    # Kamailio's transformations never yield null: they fail, and then nothing is printed.
+    # Kamailio's transformations and $route_uri never yield null: they fail, and print nothing.
     changes = parse_variable(part.text).transformations
+    can_fail = changes or parse_variable(part.text).variable_class == "route_uri"
     return (
         as_str(code)
-        if (scope.is_kamailio and changes) or NULL_AS_EMPTY_TRANSFORMATION in changes
+        if (scope.is_kamailio and can_fail) or NULL_AS_EMPTY_TRANSFORMATION in changes
         else code
     )
 

@@ -339,6 +339,39 @@ def accounting_user(request: sipherd.Request) -> str:
     return f"{user.name}@{user.realm}" if user else f"{uri_user(caller)}@{uri_host(caller)}"
 
 
+def sdp_of(message: sipherd.Snapshot) -> str:
+    """Return a message's SDP, which may be part of a multipart/mixed body; "" if it has none."""
+    content_type, body = message.headers.get("Content-Type", "").lower(), decode(message.body)
+    if content_type.startswith("multipart/mixed"):
+        for part in re.split("(?m)^--", body):
+            headers, *content = re.split(r"\n\r?\n", part, maxsplit=1)
+            if re.search("(?im)^content-type: *application/sdp", headers):
+                return "".join(content)
+    return body if content_type.startswith("application/sdp") else ""
+
+
+def sdp_lines(sdp: str, prefix: str) -> list[str]:
+    """Return the lines of an SDP that start with `prefix`; none if `prefix` is empty."""
+    return [line for line in re.split(r"\r?\n", sdp) if prefix and line.startswith(prefix)]
+
+
+def media_fields(sdp: str, start: int, end: int | None = None) -> list[str]:
+    """Return a slice of the fields of all `m=` lines: media, port, transport and payload types."""
+    return [field for line in sdp_lines(sdp, "m=") for field in line[2:].split()[start:end]]
+
+
+def has_codec(sdp: str, names: str) -> bool:
+    """Implement `sdp_with_codecs_by_name()`: True if the SDP has one of the comma-separated codecs.
+    An audio codec with a static payload type (RFC 3551 §6) is found only by that type.
+    """
+    static = "PCMU,,,GSM,G723,DVI4,DVI4,LPC,PCMA,G722,L16,L16,QCELP,CN,MPA,G728,DVI4,DVI4,G729"
+    mapped = re.findall(r"(?m)^A=RTPMAP:(\d+) +([^/\s]+)", sdp.upper())
+    codecs = [*enumerate(static.split(","))]
+    codecs += [(number, name) for number, name in mapped if name not in static.split(",")]
+    wanted, offered = names.upper().replace(",", " ").split(), media_fields(sdp, 3)
+    return any(name in wanted and str(number) in offered for number, name in codecs)
+
+
 # -- transformations ------------------------------------------------------------------------------
 
 
@@ -386,6 +419,12 @@ def from_base64(text: str, needs_padding: bool = True) -> str | None:
         return None
 
 
+def from_hex(text: str) -> str | None:
+    """Decode pairs of hex digits, and ignore an odd last character; None for other text."""
+    match = re.fullmatch(r"(?s)((?:[0-9a-fA-F]{2})*).?", text)
+    return decode(bytes.fromhex(match[1])) if match else None
+
+
 def uri_part(uri: str, name: str) -> str | None:
     """Implement `{uri.user}` and similar: return a URI part, "" if absent, None if the URI is
     invalid.
@@ -431,6 +470,12 @@ def name_addr(text: str, part: str, bare: bool = False) -> str | None:
         text,
     ) or re.match(r"(?P<uri>[^;,<]+)(?:;(?P<params>[^,]*))?(?:,|$)", text)
     return (match.groupdict().get(part) or "").strip("" if bare else None) if match else None
+
+
+def to_body(text: str, part: str) -> str | None:
+    """Implement `{tobody.uri}` and similar, which give None for a list of addresses."""
+    is_list = re.match("[^>@;]*[>@;].*,", re.sub(r'"(?:\\.|[^"\\])*"|<[^>]*', "", text))
+    return None if is_list else name_addr(text, part)
 
 
 def params_of(text: str, separator: str = ";") -> list[tuple[str, str]]:
@@ -511,6 +556,16 @@ def substitute(text: str, pattern: str, replacement: str, count: int = 1) -> str
     return re.sub(pattern, replacement, text, count=count) if is_valid else None
 
 
+def change_avp(stack: list[Any], pattern: str, replacement: str, count: int = 1) -> bool:
+    """Implement `avp_subst()`: change the first matching string, and make it the newest value."""
+    for at, old in enumerate(stack):
+        is_match = isinstance(old, str) and re.search(pattern, old)
+        if is_match and (new := substitute(old, pattern, replacement, count)) is not None:
+            stack[: at + 1] = [new, *stack[:at]]
+            return True
+    return False
+
+
 @functools.lru_cache(1024)
 def is_within(address: str, *networks: str) -> bool:
     """Return True if the text is an IP address in one of the networks."""
@@ -567,6 +622,28 @@ def xavp_rows(result: sipherd.SqlResult) -> list[dict[str, list[Any]]]:
     return [{name: [columns[name][at]] for name in row} for at, row in enumerate(result.rows)]
 
 
+def format_json(value: Any) -> str:
+    """Format a value as the library json-c does, with blanks in brackets and escaped slashes."""
+    text = json.dumps(value, ensure_ascii=False, indent=0).replace("\n", " ").replace("/", "\\/")
+    return re.sub(r'("(?:\\.|[^"\\])*")|(?<=[\[{])(?=[]}])', lambda match: match[1] or " ", text)
+
+
+def with_json_member(text: Any, value: Any, *path: str) -> Any:
+    """Implement `$json(name/key) = value`: return the JSON text with the member at `path` set, or
+    removed for None. The text is unchanged if the member's parent is no object.
+    """
+    try:
+        parent = document = json.loads(text)
+        for key in path[:-1]:
+            parent = parent[key]
+        parent[path[-1]] = value
+    except (ValueError, LookupError, TypeError):
+        return text
+    if value is None:
+        del parent[path[-1]]
+    return json.dumps(document)
+
+
 def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[Any]:
     """Parse JSON text and return the value at `path` as a one-item list, or [] if it is absent.
 
@@ -580,9 +657,9 @@ def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[
     except (ValueError, LookupError, TypeError):
         return []
     if not IS_KAMAILIO:
-        return [value if value is None or type(value) in (str, int) else json.dumps(value)]
+        return [value if value is None or type(value) in (str, int) else format_json(value)]
     if quoted is not None and value is not None and (quoted or not isinstance(value, str)):
-        return [json.dumps(value, ensure_ascii=False).replace("/", "\\/")]
+        return [format_json(value)]
     if isinstance(value, dict | list):
         return [json.dumps(value, separators=(",", ":"), ensure_ascii=False)]
     if isinstance(value, int):  # a number that needs more than 32 bits becomes a string

@@ -604,7 +604,7 @@ class ParsedScript:
                 and parser.peek().text in ("[", "{")
             ):
                 try:
-                    self.blocks.append(parser.parse_route_block())
+                    self._add_block(parser.parse_route_block())
                 except ScriptSyntaxError:
                     self.unparsed_lines.append((token.first_line, parser.current_token.last_line))
                 continue
@@ -629,6 +629,16 @@ class ParsedScript:
                 parser.token_index += 1
             else:
                 self.unparsed_lines.append((token.first_line, self._skip_line()))
+
+    def _add_block(self, block: RouteBlock) -> None:
+        """Add a route. Kamailio appends a second default reply route to the first."""
+        key = block.route_type, block.name
+        if self.parser.is_kamailio and key == ("onreply_route", "") and not block.syntax_error:
+            for first in self.blocks:
+                if (first.route_type, first.name) == key and not first.syntax_error:
+                    first.body.extend(block.body)
+                    return
+        self.blocks.append(block)
 
     def _parse_setting(self) -> None:
         """Parse a setting: `name = value` up to the end of the line, or `name(a, b, c)`."""

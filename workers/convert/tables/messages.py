@@ -35,9 +35,14 @@ request.headers.add("Diversion", uri) | add_diversion
 request.body, request.sdp | has_body
     has_body has_body_part (*)
     sdp_content
+request.received.body | read_sdp
+    sdp_with_media sdp_with_transport sdp_with_transport_like (*)
+    sdp_with_codecs_by_name (*) $rc
+    sdp_get (\$avp\(.*) $rc
+    sdp_get_line_startswith (\$avp\(.*, *) $rc
 request.sdp | sdp
     is_audio_on_hold $rc
-    sdp_with_media sdp_remove_codecs_by_name sdp_keep_codecs_by_name codec_delete (*)
+    sdp_remove_codecs_by_name sdp_keep_codecs_by_name codec_delete (*)
 request.replace_body(body, content_type) | set_body
     set_body (*, *)
     remove_body strip_body
