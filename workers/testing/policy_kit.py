@@ -251,17 +251,19 @@ def credentials(
     offer = next((item for item in offers if item.get(b"algorithm", b"MD5") == b"MD5"), offers[0])
     realm, nonce = offer[b"realm"].decode(), offer[b"nonce"].decode()
     algorithm = offer.get(b"algorithm", b"MD5").decode()
-    qop = offer.get(b"qop", b"auth").partition(b",")[0].decode()
+    qop = offer.get(b"qop", b"").partition(b",")[0].decode()
     digest = partial(_hex_digest, algorithm.removesuffix("-sess"))
     ha1, ha2 = digest(f"{user}:{realm}:{password}"), f"{method}:{uri}"
     if algorithm.endswith("-sess"):
         ha1 = digest(f"{ha1}:{nonce}:kit")
     if qop == "auth-int":
         ha2 += f":{digest('')}"  # there is no body
-    response = digest(f"{ha1}:{nonce}:{nc:08x}:kit:{qop}:{digest(ha2)}")
+    # RFC 2617 §3.2.2 forbids these parameters unless the challenge offers qop.
+    qop_values, qop_params = f"{nc:08x}:kit:{qop}:", f'qop={qop}, nc={nc:08x}, cnonce="kit", '
+    response = digest(f"{ha1}:{nonce}:{qop and qop_values}{digest(ha2)}")
     return (
         f'{name}: Digest username="{user}", realm="{realm}", nonce="{nonce}", uri="{uri}", '
-        f'algorithm={algorithm}, qop={qop}, nc={nc:08x}, cnonce="kit", response="{response}"'
+        f'algorithm={algorithm}, {qop and qop_params}response="{response}"'
     )
 
 

@@ -39,7 +39,6 @@ SERVER_COMMAND_ARGUMENTS: Final = {
     "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",
     "opensips": "-f {file} -F -M 8 -m 64 -P {folder}/pid -w {folder}",
 }
-_DBTEXT_DIRECTORY_TEMPLATE: Final = "/usr/share/{0}/dbtext/{0}"
 _TEST_USERS: Final = ("alice", "bob")
 TIMER_B_WAIT_S: Final = 35.0  # for a timeout; longer than timer B
 _COMPARISON_TIMEOUT_S: Final = 900
@@ -174,8 +173,9 @@ def prepare_original_script(
     referenced files.
     """
     tables = directory / "tables"
-    if Path(_DBTEXT_DIRECTORY_TEMPLATE.format(program)).is_dir():
-        shutil.copytree(_DBTEXT_DIRECTORY_TEMPLATE.format(program), tables)
+    empty_tables = _installation_prefix(program) / f"share/{program}/dbtext/{program}"
+    if empty_tables.is_dir():
+        shutil.copytree(empty_tables, tables)
         columns = re.findall(r"(\w+)\(", (tables / "subscriber").read_text())
         with (tables / "subscriber").open("a") as file:
             for number, user in enumerate(_TEST_USERS):
@@ -218,9 +218,14 @@ def prepare_original_script(
     return lines
 
 
+def _installation_prefix(program: str) -> Path:
+    """Return the directory under which a server is installed, such as /usr or /usr/local."""
+    return Path(shutil.which(program) or "").resolve().parent.parent
+
+
 def find_opensips_modules() -> Path:
     """Return the module directory that belongs to the installed OpenSIPS."""
-    prefix = Path(shutil.which("opensips") or "").resolve().parent.parent
+    prefix = _installation_prefix("opensips")
     paths = [*prefix.glob("lib*/opensips/modules"), *prefix.glob("lib/*/opensips/modules"), prefix]
     return paths[0]
 

@@ -26,7 +26,7 @@ _IGNORED_TOKEN_REGEX_BY_HEADER: Final = {
     "route": r";(?!transport=)[^;>]*",
     "record-route": r";(?!transport=)[^;>]*|:5060",
     "to": r";tag=(?!calle).*",
-    "contact": r";(?:alias|received)=(?:\"[^\"]*\"|[^;>]*)",
+    "contact": r";(?:alias|received|did|th|thinfo)=(?:\"[^\"]*\"|[^;>]*)",
     "www-authenticate": r"(?<=\"),.*",
     "proxy-authenticate": r"(?<=\"),.*",
 }
@@ -48,7 +48,7 @@ def describe_message(captured: CapturedMessage) -> list[str]:
     if method == "CANCEL" or is_internal or (method == "ACK" and len(message.named(b"Via")) == 1):
         return found  # the server's own message
     ignored = _IGNORED_HEADERS + (
-        ("accept", "allow", "supported")
+        ("accept", "accept-encoding", "allow", "supported")
         if method in ("OPTIONS", "REGISTER") and not message.is_request
         else ()
     )
