@@ -220,8 +220,11 @@ class Server(_Runner):
         )
         validate_request_spec(spec)
         self.ensure_worker_owns_request()
+        # An ACK has its INVITE's ID, and the policy runs again for each of its retransmissions.
+        is_ack = getattr(self, "method", "") == "ACK"
+        run_id = PolicyRunner.policy_invocation_id(self) if is_ack else self.policy_invocation_id()
         request_sender = PolicyRequestSender(
-            self.worker, spec, b"%d %b" % (self.operation_count, self.policy_invocation_id())
+            self.worker, spec, b"%d %b" % (self.operation_count, run_id)
         )
         self.start_pending_timeout(request_sender, timeout)
         request_sender.send()

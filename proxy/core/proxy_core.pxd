@@ -8,7 +8,7 @@ from proxy.core.stateless cimport (
     forward_ack_fast,
     handle_unmatched_ack,
     handle_unmatched_response,
-    forward_stateless_request,
+    forward_unmatched_cancel,
 )
 from proxy.core.fast_response cimport may_use_response_fast_path, forward_response_fast
 from proxy.sip.address cimport Address, address_from_sockaddr
@@ -37,6 +37,7 @@ cdef class ProxyCore:
     cdef readonly WorkerContext worker
     cdef public object policy
     cdef public bint policy_rewrites_caller_id
+    cdef public object ack_router
     @cython.locals(listener=int, data=bytes, start=Py_ssize_t, part=list, messages=list,
                    index=Py_ssize_t, response_mask="unsigned int", message=Message,
                    layer=TransactionLayer)
@@ -58,6 +59,7 @@ cdef class ProxyCore:
         self, bytes data, object error, Address source, int listener) except *
     @cython.locals(worker=WorkerContext, match=int, request=ProxyRequest)
     cpdef _receive_request(self, Message message, Address source, int listener)
+    cdef _receive_unmatched_ack(self, ProxyRequest ack)
     @cython.locals(worker=WorkerContext, match=int)
     cpdef _receive_response(self, Message message, Address source, int listener)
     @cython.locals(worker=WorkerContext, server=Transaction)

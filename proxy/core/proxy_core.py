@@ -6,6 +6,7 @@ policy. Messages that match no transaction are forwarded statelessly.
 
 from __future__ import annotations
 
+from functools import partial
 from traceback import format_tb
 
 import cython
@@ -14,10 +15,12 @@ from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import PolicyHandler, get_topology_filter
 from proxy.core.overload import reject_if_overloaded
+from proxy.core.policy_acks import PolicyAckRouter
 from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.stateless import (
+    forward_ack_by_default,
     forward_ack_fast,
-    forward_stateless_request,
+    forward_unmatched_cancel,
     handle_unmatched_ack,
     handle_unmatched_response,
 )
@@ -90,6 +93,11 @@ class ProxyCore:
         self.policy = policy
         # whether the policy ever rewrites the caller's identity
         self.policy_rewrites_caller_id = False
+        self.ack_router: PolicyAckRouter | None = None  # None: the policy gets no ACKs
+
+    def set_policy_gets_acks(self, is_enabled: bool) -> None:
+        """Set whether the ACKs that match no transaction are passed to the policy."""
+        self.ack_router = (self.ack_router or PolicyAckRouter()) if is_enabled else None
 
     def receive_batch(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Process a batch of (listener, sockaddr, receive time in ns, data) datagrams.
@@ -265,10 +273,10 @@ class ProxyCore:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
         elif match == _ACK_WITHOUT_TRANSACTION:
-            if not forward_ack_fast(worker, message, source, listener):
-                handle_unmatched_ack(
-                    make_request(worker, message, source, listener), self.policy_rewrites_caller_id
-                )
+            if self.ack_router is not None or not forward_ack_fast(
+                worker, message, source, listener
+            ):
+                self._receive_unmatched_ack(make_request(worker, message, source, listener))
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_request(worker, message, source, listener))
         elif match == _REQUEST_FOR_NEW_TRANSACTION and not (
@@ -277,13 +285,23 @@ class ProxyCore:
         ):
             make_request(worker, message, source, listener).run(self.policy)
 
+    def _receive_unmatched_ack(self, ack: ProxyRequest) -> None:
+        """Forward an ACK that matches no transaction, or let the policy route it."""
+        may_rewrite_from = self.policy_rewrites_caller_id
+        if self.ack_router is None:
+            handle_unmatched_ack(ack, partial(forward_ack_by_default, may_rewrite_from))
+        else:
+            self.ack_router.on_ack(ack, self.policy, may_rewrite_from)
+
     def _receive_response(self, message: Message, source: Address, listener: int) -> None:
         """Pass a response to its client transaction, or forward it if our Via branch is valid."""
         worker = self.worker
         worker.counters.add(RESPONSES_RECEIVED, 1)
         match = worker.transaction_layer.match_received_message(message, worker.now)
         if match == _RESPONSE_WITHOUT_TRANSACTION:
-            handle_unmatched_response(worker, message, source, listener)
+            upstream_branch = handle_unmatched_response(worker, message, source, listener)
+            if upstream_branch and self.ack_router is not None:
+                self.ack_router.on_stateless_response(message, upstream_branch)
             return
         worker.counters.add(STATEFUL_RESPONSES_RECEIVED, 1)
         if match == _RESPONSE_AFTER_FINAL_RESPONSE and worker.send_to_anycast_peers is not None:
@@ -296,7 +314,7 @@ class ProxyCore:
         worker = self.worker
         server = worker.transaction_layer.find_cancelled_invite(request.message)
         if server is None:
-            if not forward_stateless_request(request, self.policy_rewrites_caller_id):
+            if not forward_unmatched_cancel(request, self.policy_rewrites_caller_id):
                 request.reply(481)
             return
         invite = server.transaction_user

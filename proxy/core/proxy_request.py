@@ -219,7 +219,8 @@ class ProxyRequest(ServerRequest):
     def drop(self) -> None:
         """Drop the request without sending any response; do nothing if it already has one."""
         # The transaction must still retransmit a response, or send one that waits for a database.
-        if not (self.final_status or self.is_response_deferred):
+        is_unsent_ack = self.method == "ACK" and self.outcome is None
+        if is_unsent_ack or not (self.final_status or self.is_response_deferred):
             self.dropped = True
 
     def relay(

@@ -26,13 +26,15 @@ cdef int STATELESS_RESPONSES_FORWARDED, VIA
     observer=DialogObserver, top_via=Via, next_via=Via, address=Address, out_listener=int,
     vias=list, received=bytes,
 )
-cpdef handle_unmatched_response(WorkerContext worker, Message message, Address source, int listener)
+cpdef bytes handle_unmatched_response(
+    WorkerContext worker, Message message, Address source, int listener
+)
 @cython.locals(observer=DialogObserver)
 cpdef _forward_stateless_response(WorkerContext worker, Address address, int out_listener,
     Address source, int listener,
                 Message message)
 @cython.locals(observer=DialogObserver)
-cpdef _forward_ack(ProxyRequest request, bint may_rewrite_from)
+cpdef report_ack_sent(ProxyRequest ack)
 @cython.locals(status=int)
 cdef bint _has_forwardable_status(Message response) except *
 @cython.locals(upstream=Message)
@@ -49,9 +51,14 @@ cpdef bint forward_ack_fast(
     WorkerContext worker, Message ack, Address source, int listener
 ) except -1
 @cython.locals(worker=WorkerContext, tag=bytes)
-cpdef handle_unmatched_ack(ProxyRequest request, bint may_rewrite_from)
-@cython.locals(observer=DialogObserver, targets=list, target=Target, breadth=int)
-cpdef bint forward_stateless_request(ProxyRequest request, bint may_rewrite_from) except *
+cpdef handle_unmatched_ack(ProxyRequest request, object route)
+@cython.locals(observer=DialogObserver)
+cpdef bint forward_unmatched_cancel(ProxyRequest request, bint may_rewrite_from) except *
+@cython.locals(observer=DialogObserver)
+cdef bint _prepare_stateless_request(ProxyRequest request) except *
+cdef bint _send_to_default_targets(ProxyRequest request, bint may_rewrite_from) except *
+@cython.locals(target=Target, breadth=int)
+cpdef bint send_stateless_request(ProxyRequest request, list targets) except *
 cpdef list _stateless_targets(ProxyRequest request)
 @cython.locals(worker=WorkerContext, host=bytes, phones=list, phone=Target, phone_uri=bytes)
 cpdef bint _is_from_registered_host(ProxyRequest request) except *

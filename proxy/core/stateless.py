@@ -73,14 +73,16 @@ def _is_delayed_by_feature(
 
 def handle_unmatched_response(
     worker: WorkerContext, message: Message, source: Address, listener: int
-) -> None:
+) -> bytes:
     """Forward a response that matches no transaction statelessly (RFC 3261 §16.7), if its Via
     branch has this cluster's signature (rule R4 in ARCHITECTURE.md).
+
+    Return the Via branch of its receiver, or b"" if it is not forwarded statelessly.
     """
     observer, received = worker.features.dialog_observer, message.data
     pings = worker.nat_ping_scheduler if message.via_count == 1 else None
     if pings is not None and pings.on_response(message.branch, worker.wall_ms):
-        return
+        return b""
     is_topology_hidden = message.via_count == 1
     if is_topology_hidden:
         message = get_topology_filter(worker).restore_response(message)
@@ -109,7 +111,7 @@ def handle_unmatched_response(
             if observer is not None and observer.take_over_call_in_setup(
                 message, received, source, listener
             ):
-                return
+                return b""
             out_listener = worker.server_identity.find_listener_with_ip_route(address, listener)
             if out_listener >= 0 and not _is_from_abandoned_branch(worker, message):
                 resume = partial(
@@ -117,10 +119,11 @@ def handle_unmatched_response(
                 )
                 if not _is_delayed_by_feature(worker, message, resume, address):
                     resume(message)
-                return
+                return next_via.branch
     elif len(vias) == 1 and observer is not None and observer.on_unmatched_response(message):
-        return
+        return b""
     worker.counters.add(RESPONSES_DROPPED, 1)
+    return b""
 
 
 def _restore_cseq_from_via_branch(
@@ -299,15 +302,14 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     return True
 
 
-def handle_unmatched_ack(request: ProxyRequest, may_rewrite_from: bool) -> None:
+def handle_unmatched_ack(request: ProxyRequest, route: Callable[[ProxyRequest], None]) -> None:
     """Handle an ACK that matches no transaction, usually by forwarding it statelessly (RFC 3261
     §16.11).
 
     Either the ACK is for a 2xx, or its transaction was lost in a worker crash. The ACK for this
     server's own stateless rejection is absorbed.
 
-    `may_rewrite_from` is True if the policy may rewrite From. An ACK without this server's Route
-    then gets an anonymous From, because the From that the callee saw is no longer known.
+    `route` selects the targets and forwards the ACK, once the core has prepared it.
     """
     worker = request.worker
     request.undo_topology_hiding()
@@ -317,49 +319,60 @@ def handle_unmatched_ack(request: ProxyRequest, may_rewrite_from: bool) -> None:
     ):
         worker.counters.add(ACKS_FOR_STATELESS_RESPONSES, 1)  # for our own stateless rejection
         return
-    resume = partial(_forward_rewritten_ack, request, may_rewrite_from)
-    if not _is_delayed_by_feature(worker, request.message, resume, None):
-        _forward_ack(request, may_rewrite_from)
+    resume = partial(_route_rewritten_ack, request, route)
+    is_delayed = _is_delayed_by_feature(worker, request.message, resume, None)
+    if not is_delayed and _prepare_stateless_request(request):
+        route(request)
 
 
-def _forward_rewritten_ack(request: ProxyRequest, may_rewrite_from: bool, ack: Message) -> None:
-    """Forward `ack`, the copy of the ACK `request` whose SDP the media relay has rewritten.
-
-    `may_rewrite_from` is passed on to `forward_stateless_request`.
-    """
+def _route_rewritten_ack(
+    request: ProxyRequest, route: Callable[[ProxyRequest], None], ack: Message
+) -> None:
+    """Call `route` for `ack`, the copy of `request` whose SDP the media relay has rewritten."""
     ack_request = make_request(request.worker, ack, request.source, request.listener)
     ack_request.relay_state.topology_hiding_state = request.relay_state.topology_hiding_state
-    _forward_ack(ack_request, may_rewrite_from)
+    if _prepare_stateless_request(ack_request):
+        route(ack_request)
 
 
-def _forward_ack(request: ProxyRequest, may_rewrite_from: bool) -> None:
-    """Forward an ACK statelessly, and tell dialog tracking that it was sent.
+def forward_ack_by_default(may_rewrite_from: bool, ack: ProxyRequest) -> None:
+    """Forward an ACK without the policy. See `_send_to_default_targets` for `may_rewrite_from`."""
+    if _send_to_default_targets(ack, may_rewrite_from):
+        report_ack_sent(ack)
 
-    `may_rewrite_from` is passed on to `forward_stateless_request`.
+
+def report_ack_sent(ack: ProxyRequest) -> None:
+    """Tell dialog tracking that an ACK was forwarded."""
+    observer = ack.worker.features.dialog_observer
+    if observer is not None:
+        observer.on_ack_sent(ack.relay_state)
+
+
+def forward_unmatched_cancel(request: ProxyRequest, may_rewrite_from: bool) -> bool:
+    """Forward a CANCEL without a transaction.
+
+    Return False if it is not forwarded, for example because it matches no known call. See
+    `_send_to_default_targets` for `may_rewrite_from`.
     """
     observer = request.worker.features.dialog_observer
-    if forward_stateless_request(request, may_rewrite_from) and observer is not None:
-        observer.on_ack_sent(request.relay_state)
-
-
-def forward_stateless_request(request: ProxyRequest, may_rewrite_from: bool) -> bool:
-    """Forward an ACK or CANCEL without a transaction.
-
-    Return False if it is not forwarded, for example because it matches no known call.
-
-    `may_rewrite_from` is True if the policy may have changed the From of the INVITE. A request
-    without this server's Route entry then gets an anonymous From, because the From that the callee
-    saw is no longer known.
-    """
-    observer = request.worker.features.dialog_observer
-    if (
-        observer is not None
-        and request.method == "CANCEL"
-        and observer.take_over_call_in_setup(
-            request.message, request.datagram, request.source, request.listener
-        )
+    if observer is not None and observer.take_over_call_in_setup(
+        request.message, request.datagram, request.source, request.listener
     ):
         return True
+    if not _prepare_stateless_request(request):
+        return False
+    is_forwarded = _send_to_default_targets(request, may_rewrite_from)
+    if observer is None or not observer.peers_may_have_unreplicated_calls():
+        return is_forwarded
+    _send_cancel_to_likely_targets(request, observer)
+    # send no 481, so that the caller retransmits until the dialog record has been replicated
+    return True
+
+
+def _prepare_stateless_request(request: ProxyRequest) -> bool:
+    """Apply Route processing, topology hiding and dialog tracking to an ACK or CANCEL. Return False
+    if it must not be forwarded, because this server is the callee.
+    """
     if request.message.has(ROUTE) or request.in_dialog:
         request.preprocess_route()
         if not request.has_own_route and len(request.relay_state.get_remaining_routes()) > 0:
@@ -368,32 +381,36 @@ def forward_stateless_request(request: ProxyRequest, may_rewrite_from: bool) -> 
         request.relay_state.topology_hiding_state = get_topology_filter(
             request.worker
         ).hiding_state_of_invite(request.message)
-    if (
-        observer is not None
-        and len(request.message.to_tag) > 0
-        and not observer.before_stateless_request(request.relay_state)
-    ):
-        return False
+    observer = request.worker.features.dialog_observer
+    if observer is None or len(request.message.to_tag) == 0:
+        return True
+    return observer.before_stateless_request(request.relay_state)
+
+
+def _send_to_default_targets(request: ProxyRequest, may_rewrite_from: bool) -> bool:
+    """Send an ACK or CANCEL to where its INVITE would go. Return False if it is dropped.
+
+    `may_rewrite_from` is True if the policy may have changed the From of the INVITE. A request
+    without this server's Route entry then gets an anonymous From, because the From that the callee
+    saw is no longer known.
+    """
     targets = _stateless_targets(request)
-    # the From that the callee saw is no longer known
     if may_rewrite_from and not request.has_own_route:
         request.relay_state.anonymize_from()
+    return send_stateless_request(request, targets)
+
+
+def send_stateless_request(request: ProxyRequest, targets: list[Target]) -> bool:
+    """Send an ACK or CANCEL to all `targets`. Return False if it is dropped, because there is none
+    or because of Max-Forwards, Max-Breadth or a loop.
+    """
     # RFC 5393 §5.3: bindings that point at each other must not multiply an ACK
     breadth = request.relay_state.max_breadth() // len(targets) if targets else 0
-    is_forwarded = breadth > 0 and request.passes_loop_checks()
-    if is_forwarded:
-        for target in targets:
-            _send_to_target(request, target, breadth, 0)
-    else:
+    if breadth == 0 or not request.passes_loop_checks():
         request.worker.counters.add(REQUESTS_DROPPED, 1)
-    if (
-        request.method != "CANCEL"
-        or observer is None
-        or not observer.peers_may_have_unreplicated_calls()
-    ):
-        return is_forwarded
-    _send_cancel_to_likely_targets(request, observer)
-    # send no 481, so that the caller retransmits until the dialog record has been replicated
+        return False
+    for target in targets:
+        _send_to_target(request, target, breadth, 0)
     return True
 
 

@@ -55,6 +55,8 @@ MAX_POLICY_LOOKUP_SECONDS: Final = 300  # longest wait of a policy for an async 
 MAX_ADDED_HEADERS: Final = 12  # header lines that a policy may add to one message
 MAX_ADDED_HEADERS_BYTES: Final = 8_192  # total size of the added header lines
 MAX_ASYNC_OPERATIONS_PER_REQUEST: Final = 100  # relays, lookups and waits per request in a policy
+# INVITEs that failed without a transaction, whose ACKs a worker does not pass to the policy
+MAX_EXPECTED_FAILURE_ACKS: Final = 16_384
 # the same for a periodic job, between two suspensions
 MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB: Final = 10_000
 MAX_HTTP_REQUEST_BODY_BYTES: Final = 16_384  # body of a policy's HTTP request

@@ -79,3 +79,43 @@ def test_calls_events_start_handlers_and_reload(make_server, tmp_path):
     events = ("registered bob@example.com", f"call_started {alice.aor}", f"call_ended {alice.aor}")
     assert [table_value(server, "seen", event) for event in events] == [1, 1, 1]
     assert server.stop() == 0
+
+
+ACK_POLICY = """
+import sipherd
+
+
+@sipherd.on_start
+async def start(server):
+    server.table("seen").increment("start ACKS")
+
+
+@sipherd.on_every_request(acks=ACKS)
+async def route(request):
+    if request.method == "REGISTER":
+        request.save()
+    elif request.in_dialog:
+        request.table("seen").increment(request.method)
+        await request.sql_query("SELECT 1")
+        await request.relay()
+    else:
+        request.record_route()
+        request.relay(request.lookup())
+"""
+
+
+def test_reload_decides_whether_the_policy_routes_acks(make_server, tmp_path):
+    settings = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')
+    settings += MORE.replace("DATABASE", str(tmp_path / "sipherd.db"))
+    server = make_server(settings, "sip", ACK_POLICY.replace("ACKS", "True")).start()
+    to = ("127.0.0.1", server.port)
+    with Phone("alice", to) as alice, Phone("bob", to) as bob:
+        bob.register()
+        establish_call(alice, bob)  # which waits for the ACK
+        assert table_value(server, "seen", "ACK") == 1
+
+        (server.config_path.parent / "policy.py").write_text(ACK_POLICY.replace("ACKS", "False"))
+        os.kill(server.process.pid, signal.SIGHUP)
+        wait_for(lambda: table_value(server, "seen", "start False") == len(server.workers()))
+        establish_call(alice, bob)
+        assert table_value(server, "seen", "ACK") == 1

@@ -55,6 +55,11 @@ class RoutingScript:
         return None if self.handlers is None else self.handlers.on_branch
 
     @property
+    def handles_acks(self) -> bool:
+        """True if the script routes ACKs itself."""
+        return self.handlers is not None and self.handlers.handles_acks
+
+    @property
     def on_start(self) -> Sequence[TaskHandler]:
         """The script's `on_start` handlers."""
         return () if self.handlers is None else self.handlers.on_start

@@ -202,6 +202,7 @@ class FakeWorker:
         self.worker.trying_delay_s = self.trying_delay_s
         self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
         self.core.policy_rewrites_caller_id = self.script.may_rewrite_from_header
+        self.core.set_policy_gets_acks(self.script.handles_acks)
         if self.dialogs is not None:
             self.bridge_manager.resume_transfer_callback = partial(resume_transfer, self.core)
         self.sync_clock()

@@ -334,6 +334,7 @@ class UdpWorker:
             self.policy_script.on_request
         )
         self.loop.proxy_core.policy_rewrites_caller_id = self.policy_script.may_rewrite_from_header
+        self.loop.proxy_core.set_policy_gets_acks(self.policy_script.handles_acks)
 
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""

@@ -10,6 +10,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Coroutine
+from functools import partial
 from types import FrameType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
@@ -119,14 +120,22 @@ def on_in_dialog(*methods: Any) -> Any:
     return _register_for_methods("on_in_dialog", methods, {})
 
 
-def on_every_request(handler: RequestHandler) -> RequestHandler:
+@overload
+def on_every_request(handler: RequestHandler) -> RequestHandler: ...
+@overload
+def on_every_request(*, acks: bool = False) -> Callable[[RequestHandler], RequestHandler]: ...
+def on_every_request(handler: Any = None, *, acks: bool = False) -> Any:
     """Register `async def handler(request)` for all requests. This disables the server's built-in
     default checks and actions, so the handler must do everything itself.
 
     This is the model of a Kamailio or OpenSIPS script, so `sipherd convert` uses it. The handler
     itself must add Record-Route, check `came_by_our_route` before it relays an in-dialog request,
-    reject preloaded routes and respond to OPTIONS. The server still handles ACK and CANCEL. A
-    policy with this handler can have no `on_request` or `on_in_dialog` handler.
+    reject preloaded routes and respond to OPTIONS. The server still handles CANCEL. A policy with
+    this handler can have no `on_request` or `on_in_dialog` handler.
+
+    Args:
+        acks: Also pass the ACKs that match no transaction, such as the ACK for a 2xx. The server
+            then drops each one that the handler does not relay. Responses to an ACK are ignored.
 
     Raises:
         TypeError: The handler is not an `async def` with one parameter.
@@ -142,7 +151,8 @@ def on_every_request(handler: RequestHandler) -> RequestHandler:
                 request.record_route()
                 request.relay(request.lookup())
     """
-    return _register_handler("on_every_request", handler)
+    register = partial(_register_handler, "on_every_request", options={"acks": acks})
+    return register if handler is None else register(handler)
 
 
 def on_reply(handler: ReplyHandler) -> ReplyHandler:
@@ -265,7 +275,9 @@ def _register_for_methods(kind: str, methods: tuple[Any, ...], options: dict[str
     for method in methods:
         if not isinstance(method, str) or not _METHOD_PATTERN.fullmatch(method):
             raise ValueError(f'{kind}() takes methods in upper case, as in "INVITE": {method!r}')
-        if method in ("ACK", "CANCEL"):
+        if method == "ACK":
+            raise ValueError("ACK never reaches a handler, except on_every_request(acks=True)")
+        if method == "CANCEL":
             raise ValueError(f"{method} never reaches a handler, because the server handles it")
     return lambda handler: _register_handler(kind, handler, methods or (ANY_METHOD,), options)
 

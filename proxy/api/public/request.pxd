@@ -46,4 +46,5 @@ cdef list _set_next_hop_and_socket(
 )
 @cython.locals(outcome=Outcome)
 cdef Outcome _result_for_empty_targets(InternalRequest request)
+cdef bint _is_ack(InternalRequest request) except -1
 cdef object _unwrap_gateways(object gateways)

@@ -34,6 +34,7 @@ from proxy.api.public.values import (
 from proxy.api.request import Request as InternalRequest
 from proxy.api.request import follow_if_redirected, try_authenticate_fast
 from proxy.core.outcome import Outcome
+from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MustAwaitWrapper
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
@@ -94,7 +95,8 @@ class Request(RequestEditor):
 
         Returns:
             The user; for a forwarded or transferred call, the user in `transferred_by`. None if the
-            server has responded with 401, 407, 403 or 503; the handler must then return.
+            server has responded with 401, 407, 403 or 503; the handler must then return. Always
+            None for an ACK.
 
         Raises:
             RuntimeError: `[auth]` is not enabled.
@@ -105,8 +107,8 @@ class Request(RequestEditor):
                 return
         """
         encoded_realm = None if realm is None else encode_text(realm)
-        if password is not None:
-            encoded_password = encode_text(password)
+        if password is not None or _is_ack(self._request):
+            encoded_password = encode_text(password or "")
             awaitable = authenticate(
                 self._request, encoded_realm, www, check_user, encoded_password
             )
@@ -310,6 +312,8 @@ class Request(RequestEditor):
             if await request.authorize():
                 request.save()
         """
+        if _is_ack(self._request):
+            return False
         if not respond:
             return self._request._save_without_response()
         self._request.save()
@@ -336,7 +340,8 @@ class Request(RequestEditor):
     ) -> RelayResult:
         """Forward the request statefully (RFC 3261 §16). Await the result to act on a failure.
 
-        If an earlier relay is still running, the targets are added to it.
+        If an earlier relay is still running, the targets are added to it. An ACK is forwarded
+        statelessly to all targets, and its result is complete at once.
 
         Args:
             targets: A target or URI, or up to 60 of them. Those with equal q are forked in
@@ -371,6 +376,8 @@ class Request(RequestEditor):
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
             return wrap_relay_result(request, _result_for_empty_targets(request))
         outcome = request.relay(core_targets, timeout, response_timeout, continue_on_6xx)
+        if _is_ack(request):
+            relay_ack(request, core_targets, outcome)
         return wrap_relay_result(request, outcome)
 
     def relay_to(
@@ -775,6 +782,11 @@ async def transfer_call(
     if call is not None:
         assert call.policy is not None
         await call.policy(call)
+
+
+def _is_ack(request: InternalRequest) -> bool:
+    """Return True for an ACK. It always has a final status, which is cheaper to test."""
+    return request.final_status != 0 and request.method == "ACK"
 
 
 def _public_result(request: ProxyRequest, result: Any) -> RelayResult:

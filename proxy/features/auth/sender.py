@@ -40,6 +40,9 @@ async def authenticate(
         raise RuntimeError("authorize() needs [auth] enabled = true")
     if request.forwarded_by is not None:
         return request.forwarded_by
+    # An ACK repeats its INVITE's credentials (RFC 3261 §22.1), which would count as wrong.
+    if request.method == "ACK":
+        return None
     as_registrar = (
         request.method == "REGISTER" if use_www_authenticate is None else use_www_authenticate
     )

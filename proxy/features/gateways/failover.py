@@ -17,6 +17,7 @@ from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.fork import Fork
 from proxy.core.outcome import Outcome
 from proxy.core.pending import PendingResult, rounded_timeout_s
+from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, RECORDED_MISSING_AWAITS
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.rejection_sources import REJECTED_NO_GATEWAY
@@ -507,6 +508,8 @@ async def _relay_in_dialog(
     result = GatewayResult()
     if request.came_by_our_route:
         outcome = await request.relay(None, timeout, response_timeout)
+        if request.method == "ACK":
+            relay_ack(request, None, outcome)
         result.status, result.response = outcome.status, outcome.response
     else:
         result.status = request.fallback_response_status = STATUS_NO_SUCH_DIALOG

@@ -109,7 +109,7 @@ def reject_unauthorized_pickup(
     failed, the response has already been sent. A sender from another domain gets 403, unless
     `allow_anyone` is True.
     """
-    if needs_authentication(request) and pickup_user is None:
+    if request.method == "ACK" or (needs_authentication(request) and pickup_user is None):
         return True
     if allow_anyone or _may_pick_up(request, pickup_user):
         return False

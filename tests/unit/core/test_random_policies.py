@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import heapq
 import random
+import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.sip.patching import build_cancel
 from tests.support.calls.bench import CALLER, request, with_policy
 from tests.support.calls.reference_cycles import leaked_cycle_types
+from tests.support.decorated_policies import BOB, kit_for
 from tests.support.features.push_phones import Phones
 from workers.testing.fake_worker import Sent, address
 
@@ -210,5 +212,55 @@ def test_request_ends_cleanly_with_random_policy_and_phones(tmp_path: Path) -> N
             except Exception as error:
                 error.add_note(f"seed {seed}, {play.method}:\n{play.policy}\n{play.sent}")
                 raise
+    finally:
+        gc.enable()
+
+
+ACK_STEPS = (
+    *("relay()", "relay(request.lookup(), timeout=5)", "relay('sip:two.example')", "relay([])"),
+    *("relay(next_hop='sip:none.example')", "await relay()", "await relay_to('trunk')", "drop()"),
+    *("await follow_redirect(await request.relay())", "discard_failures()", "reply(486)"),
+    *("reply(180)", "await authorize()", "challenge()", "save()", "save(respond=False)"),
+    *("await sleep(1)", "await http_get('http://192.0.2.80/')", "await alias_lookup()"),
+    *("send_request('OPTIONS', 'sip:two.example')", "await pick_up('bob')", "await unpark('1')"),
+    *("await accept_subscription()", "accept_quality_report()", "select_gateways('trunk')"),
+    *("hide_topology()", "b2bua()", "record_route()", "anchor_media()", "force_rport()"),
+    *("fix_route()", "validate_dialog()", "remove_routes()", "change_uri(user='carol')"),
+    *("replace_body('x', 'text/plain')", "restore_changes(request.save_changes())"),
+    *("leave_profile('calls', 'x')", "peer_supports('REFER')", "remove_identity()"),
+    # These may raise ValueError, as for a BYE.
+    *("join_profile('calls', 'x')", "create_dialog()", "park('1')", "await transfer()"),
+    *("change_from(user='x')", "add_path()", "redirect_on_hang_up('sip:carol@example.com')"),
+)
+ACK_POLICY = """
+@sipherd.on_every_request(acks=True)
+async def route(request):
+    if request.method == "INVITE":
+        request.{setup}
+        return request.relay(request.lookup())
+    {steps}
+"""
+
+
+def test_ack_leaves_nothing_behind_with_random_policy(tmp_path: Path) -> None:
+    options = {"names": NAMES, "gateways": {"trunk": {"members": MEMBERS}}, "profiles": ["calls"]}
+    gc.disable()
+    try:
+        for seed, first_step in enumerate(ACK_STEPS):
+            rng = random.Random(seed)
+            steps = "; ".join([first_step, *rng.sample(ACK_STEPS, 3)])
+            policy = ACK_POLICY.format(
+                setup=rng.choice(("record_route()", "b2bua()", "force_rport()")),
+                steps=re.sub(r"(?:^|; )(?:await )?", r"\g<0>request.", steps),
+            )
+            kit = kit_for(tmp_path, policy, users={}, **options)
+            (answer,) = kit.answer(kit.request("INVITE", BOB)[-1], 200)
+            gc.collect()  # free the previous kit
+            sent = kit.follow_up(answer, "ACK") + kit.follow_up(answer, "ACK") + kit.advance(400)
+            assert all(each.data.startswith((b"ACK", b"OPTIONS")) for each in sent), policy
+            errors = [fields for level, _, fields in kit.world.log.events if level == "error"]
+            assert all(each["error"].startswith("ValueError") for each in errors), (policy, errors)
+            assert kit.world.transaction_and_timer_counts() == (0, 0, 0), policy
+            assert leaked_cycle_types() == [], policy
     finally:
         gc.enable()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.core.proxy_request import make_request
-from proxy.core.stateless import forward_ack_fast, handle_unmatched_ack
+from proxy.core.stateless import forward_ack_by_default, forward_ack_fast, handle_unmatched_ack
 from proxy.limits import counters
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
@@ -22,6 +23,7 @@ from workers.settings.storage import DialogSettings
 URI, BRANCH = b"sip:bob@192.0.2.2", b"z9hG4bK0123456789abcdef0123456789abcdef"
 ROUTE = "Route: <sip:192.0.2.100;lr>"
 LINES = [ROUTE, f"{ROUTE}, <sip:192.0.2.101;lr>", "X: 1", "Subject: a,b", "Expires: 5"]
+BY_DEFAULT = partial(forward_ack_by_default, False)
 
 
 @pytest.fixture(scope="module")
@@ -97,8 +99,10 @@ class PathPair:
         is_fast_path = forward_ack_fast(fast.worker, ack, ALICE, 0)
         if not is_fast_path:
             assert snapshot(fast) == before
-            handle_unmatched_ack(make_request(fast.worker, ack, ALICE, 0), False)
-        handle_unmatched_ack(make_request(general.worker, parse(text.encode()), ALICE, 0), False)
+            handle_unmatched_ack(make_request(fast.worker, ack, ALICE, 0), BY_DEFAULT)
+        handle_unmatched_ack(
+            make_request(general.worker, parse(text.encode()), ALICE, 0), BY_DEFAULT
+        )
         assert snapshot(fast) == snapshot(general)
         sent = [
             [(datagram.data, datagram.to) for datagram in world.collect_sent_messages()]
