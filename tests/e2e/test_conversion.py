@@ -40,6 +40,12 @@ def test_converted_default_script_behaves_like_kamailio(names, tmp_path, capsys)
     assert status == 0, said
 
 
+@pytest.mark.parametrize("names", [(), ("WITH_NAT",), PASSWORDS], ids=["open", "nat", "passwords"])
+def test_converted_default_script_leaves_acks_to_the_core(names, tmp_path):
+    run(SCRIPT, tmp_path, list(names))
+    assert "@sipherd.on_every_request\n" in (tmp_path / "routing.py").read_text()
+
+
 def test_side_files_reach_kamailio_and_a_different_header_is_shown(tmp_path, capsys, monkeypatch):
     modules = "".join(f'loadmodule "{each}.so"\n' for each in ("tm", "pv", "textops", "dispatcher"))
     (tmp_path / "dispatcher.list").write_text("1 sip:198.51.100.7:5070;transport=tcp\n")

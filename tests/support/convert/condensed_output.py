@@ -22,9 +22,6 @@ QUOTED = re.compile(r"""(['"])(?:[^\\]|\\.)*?\1""")
 HEAD = re.compile(r" *(?:if|elif|else|for|while)\b.*:$")
 NO_PART = re.compile(r"^ *(?:if|for|while|async|try|with)\b|:$|  # ")
 SETTING = re.compile(r"(?:#!|;|modparam|loadmodule|[a-z][\w.]* *=[^=])")
-# Fragments do not set in-dialog requests aside, so most changes of the destination get this note.
-ACK_TEXT = "an ACK does not get this destination: it follows its dialog's Route"
-ACK_NOTE = re.compile(f"; {ACK_TEXT}|{ACK_TEXT}(?:; )?")
 
 
 def script_of(title: str, lines: str) -> str:
@@ -43,17 +40,17 @@ def condensed_output(directory: Path, title: str, lines: str, width: int = WIDTH
     made = convert_text(directory, script, "x.cfg")
     rows = script.split("\n")
     out = [
-        f"! {each.report_entry.severity}: {text}   <- {rows[each.source_line.number - 1].strip()}"
+        f"! {each.report_entry.severity}: {each.report_entry.explanation}"
+        f"   <- {rows[each.source_line.number - 1].strip()}"
         for each in made.line_reports
         if each.report_entry.verdict == "to decide"
-        and (text := ACK_NOTE.sub("", each.report_entry.explanation))
     ]
     settings = made.output_text_by_file_name["sipherd.toml"].partition("\n\n")[2] + "\n"
     policy = made.output_text_by_file_name["routing.py"]
     compile(policy, "routing.py", "exec")
     policy = policy[policy.index("import sipherd\n") + 15 :]
     policy = re.sub(
-        r"(?m)^(?:(?:IS|HAS)_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request)\n",
+        r"(?m)^(?:(?:IS|HAS)_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request.*)\n",
         "",
         policy,
     )

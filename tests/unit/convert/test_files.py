@@ -36,7 +36,7 @@ from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 FILES = Path(__file__).parent / "files.txt"
 MAIN = re.compile(r"\b(?:request_)?route *\{")
 PLAIN = re.compile(
-    r"(?m)^(?:(?:IS|HAS)_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request)\n"
+    r"(?m)^(?:(?:IS|HAS)_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request.*)\n"
     r"|: sipherd\.Re\w+"
     r'|async def on_request.*\n    """The main route."""\n(?:    request.relay\(\)$)?'
 )

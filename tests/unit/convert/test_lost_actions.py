@@ -7,7 +7,6 @@ import re
 import pytest
 
 from sipherd.testing import PolicyKit
-from tests.support.convert.condensed_output import ACK_TEXT
 from tests.support.convert.conversion import convert_text
 from tests.support.convert.oracle.converted import list_decisions
 from workers.convert.conversion import NOTE_DIALOGS_NOT_TRACKED, NOTE_NO_DATABASE
@@ -34,24 +33,6 @@ def decisions(tmp_path, main: str) -> str:
 )
 def test_action_after_a_result_that_sipherd_never_has_is_reported(tmp_path, main, is_reported):
     assert ('raise_event("a")' in decisions(tmp_path, main)) == is_reported
-
-
-@pytest.mark.parametrize(
-    ("before", "is_reported"),
-    [
-        ("", True),
-        ("if (!loose_route()) exit;", True),
-        ('if (!is_method("INVITE|ACK|BYE")) exit;', True),
-        ("if (has_totag()) exit;", False),
-        ("if (loose_route()) exit; record_route();", False),
-        ("if (loose_route()) exit;", True),  # without Record-Route, the ACK has no Route
-        ('if (is_method("ACK")) exit;', False),
-        ('if (!is_method("INVITE")) exit;', False),
-    ],
-)
-@pytest.mark.parametrize("change", ['$du = "sip:a";', 'sethost("a");', "ds_select_dst(1, 0);"])
-def test_destination_that_an_ack_would_get_is_reported(tmp_path, before, change, is_reported):
-    assert (ACK_TEXT in decisions(tmp_path, f"{before} {change} t_relay();")) == is_reported
 
 
 @pytest.mark.parametrize(

@@ -45,6 +45,7 @@ from workers.convert.output.code import (
     logical_and,
     quote_python_string,
 )
+from workers.convert.output.layout import IfNode, SimpleStatementNode
 from workers.convert.script.grammar import Call, IfStatement, format_expression
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
@@ -72,6 +73,7 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
     report_ignored_message_edits(scope, call)
     report_ignored_auth_failure(scope)
     scope.constants["[auth] check_uri"] = "false"  # neither server checks it
+    start = len(scope.emitted_nodes)
     arguments = [*_challenge_arguments(scope, call), "check_user=False"]
     if password := password_argument(scope, call):
         arguments.append(f"password={password}")
@@ -84,6 +86,10 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
         uses_domain = scope.is_modparam_enabled(f"{'auth' if is_pv else 'auth_db'}.use_domain")
         options = f"flags={1 if is_pv else flags}{', use_domain=True' * uses_domain}"
         scope.emit_line(f"user = check_identity(request, user, {options})")
+    if "ACK" in scope.flow_state.possible_sip_methods:
+        accept = SimpleStatementNode("user = True", "an ACK cannot be challenged")
+        is_ack = build_method_test(scope, {"ACK"})
+        scope.emitted_nodes[start:] = [IfNode(is_ack, [accept], scope.emitted_nodes[start:])]
     scope.return_code = AUTH_FAILURE_RETURN_CODE
     scope.add_request_facts(
         _AUTHORIZED_BY + _challenge_kind(call),

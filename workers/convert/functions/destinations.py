@@ -18,7 +18,6 @@ from workers.convert.language.assignments import emit_lookup_with_outputs
 from workers.convert.language.flow_state import Fact
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
-    ROUTING_PHASE_REQUEST,
     TranslationScope,
 )
 from workers.convert.language.transformations import build_substitution
@@ -49,11 +48,8 @@ from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.script.variable_syntax import ParsedVariable
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
-from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
+from workers.convert.tables.mappings import SEVERITY_MINOR
 
-_NOTE_ACK_IGNORES_DESTINATION: Final = (
-    "an ACK does not get this destination: it follows its dialog's Route"
-)
 NO_NEW_TARGET_SINCE_RELAY_FACT: Final = "no assignment has named a new target since the last relay"
 _RURI_USER_EXPRESSION: Final = "uri_user(request.uri)"
 
@@ -79,26 +75,12 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
     }.get(variable.variable_class, PythonExpression("str(request.uri)", STR_TYPE))
 
 
-def report_that_ack_ignores_destination(
-    scope: TranslationScope, severity: str = SEVERITY_ROUTING
-) -> None:
-    """Add a note to the conversion report if the original script would also apply this change of
-    destination to the ACK for a 2xx, which sipherd does not do.
-    """
-    if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.statement in scope.ack_path:
-        scope.add_report_note(_NOTE_ACK_IGNORES_DESTINATION, severity)
-
-
-def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> PythonExpression:
-    """Emit the statement `text`, which changes the Request-URI. `changes_host` is True if it
-    changes the URI's host or port.
-    """
+def _emit_uri_change(scope: TranslationScope, text: str) -> PythonExpression:
+    """Emit the statement `text`, which changes the Request-URI."""
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
     scope.add_request_facts(Fact.URI_OR_NEXT_HOP_CHANGED, removed=[NO_NEW_TARGET_SINCE_RELAY_FACT])
-    if changes_host:
-        report_that_ack_ignores_destination(scope)
     return TRUE_LITERAL
 
 
@@ -106,20 +88,20 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
     if variable.variable_class == "rU":
         if int_literal_value(code) is not None:
             scope.add_report_note("the original rejects a number for $rU; here it is assigned")
-        _emit_uri_change(scope, f"change_user(request, {as_str(code).text})", False)
+        _emit_uri_change(scope, f"change_user(request, {as_str(code).text})")
     elif variable.variable_class == "rd":
         _emit_host_change(scope, as_str(code), "request.uri.port")
     elif variable.variable_class == "rp":
-        _emit_uri_change(scope, f"change_port(request, {as_int(code).text})", True)
+        _emit_uri_change(scope, f"change_port(request, {as_int(code).text})")
     else:
         uri = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
         uri += " or request.uri" * (code.kind in NULLABLE_TYPES)  # null leaves the URI as it is
-        _emit_uri_change(scope, f"request.uri = {uri}", True)
+        _emit_uri_change(scope, f"request.uri = {uri}")
 
 
 def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
     """Emit code that changes the Request-URI's host. `port` is used if `host` includes no port."""
-    _emit_uri_change(scope, f"change_host(request, {host.text}{port and f', {port}'})", True)
+    _emit_uri_change(scope, f"change_host(request, {host.text}{port and f', {port}'})")
 
 
 def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -141,14 +123,14 @@ def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpressio
         )
     else:
         user = as_str(value).text
-    return _emit_uri_change(scope, f"change_user(request, {user})", False)
+    return _emit_uri_change(scope, f"change_user(request, {user})")
 
 
 def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `rewritehostport("10.0.0.1:5060")`, `sethost()` and `setport()`."""
     if "host" not in call.name:
         port = as_int(translate_argument(scope, call.arguments[0])).text
-        return _emit_uri_change(scope, f"change_port(request, {port})", True)
+        return _emit_uri_change(scope, f"change_port(request, {port})")
     port = "" if "port" in call.name else "request.uri.port"
     _emit_host_change(scope, translate_argument_to_str(scope, call), port)
     return TRUE_LITERAL
@@ -162,7 +144,7 @@ def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.add_report_note(reason)
     may_change_nothing = is_revert and scope.may_have_request_fact(NO_NEW_TARGET_SINCE_RELAY_FACT)
     uri = "request.original_uri" if is_revert else translate_argument_to_str(scope, call).text
-    _emit_uri_change(scope, f"request.uri = {uri}", True)
+    _emit_uri_change(scope, f"request.uri = {uri}")
     scope.add_request_facts(*[NO_NEW_TARGET_SINCE_RELAY_FACT] * may_change_nothing)
     return TRUE_LITERAL
 
@@ -180,7 +162,7 @@ def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpres
         )
     text = f"{new.as_parenthesized_operand(OR_PRECEDENCE)} or {old.text}"
     change = f"change_user(request, {text})" if is_user else f"request.uri = {text}"
-    return _emit_uri_change(scope, change, not is_user)
+    return _emit_uri_change(scope, change)
 
 
 def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -188,7 +170,6 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
 
     `request.alias_lookup()` would take a timeout for "no alias", and the call might go to the PSTN.
     """
-    report_that_ack_ignores_destination(scope, SEVERITY_MINOR)
     uses_domain = not scope.is_kamailio or scope.is_modparam_enabled("alias_db.use_domain")
     keys = [("alias_username", "$rU"), ("alias_domain", "$rd")]
     uses_domain &= argument_text(scope, call, 1).lower() != "d"
@@ -197,7 +178,6 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
 
 def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sd_lookup("speed_dial")`, which looks up the caller's short numbers."""
-    report_that_ack_ignores_destination(scope)
     keys = [("username", "$fU"), ("sd_username", "$rU"), ("domain", "$fd"), ("sd_domain", "$rd")]
     key_count = 2 + number_of(scope.modparam("speeddial.use_domain"))
     return _build_uri_query(scope, call, "new_uri", keys[:key_count])
@@ -247,10 +227,6 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     )
     is_filtered = scope.is_modparam_enabled("registrar.method_filtering") or "m" in flags
     is_single = scope.modparam("registrar.append_branches") == "0" or "b" in flags
-    is_loose_routed = scope.may_have_request_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
-    report_that_ack_ignores_destination(
-        scope, SEVERITY_ROUTING if is_loose_routed else SEVERITY_MINOR
-    )
     _emit_clear_loose_route_next_hop(scope)
     scope.return_code = PythonExpression("-1", INT_TYPE) if uri else LOOKUP_FAILURE_RETURN_CODE
     scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MULTIPLE_BRANCHES)
@@ -332,7 +308,6 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
         scope.emit_line(f"set_destination(request, {value})")
     else:
         scope.emit_line(f'request.values["destination"] = {value}')
-    report_that_ack_ignores_destination(scope)
     removed.append(NO_NEW_TARGET_SINCE_RELAY_FACT)
     scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=removed)
 
@@ -345,7 +320,7 @@ def _emit_clear_loose_route_next_hop(scope: TranslationScope) -> None:
     ):
         scope.emit_line("request.remove_routes()")
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
-        scope.add_request_facts(removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
+        scope.add_request_facts(Fact.MESSAGE_EDITED, removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
 
 
 def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
@@ -397,7 +372,7 @@ def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> 
     if not scope.is_kamailio and re.search(r"(?i)\W(tcp|tls|wss?):", socket.text):
         scope.add_report_note("the socket does not select the transport: put it in the URI")
     scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
-    scope.add_request_facts(Fact.NEXT_HOP_SET)
+    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.MESSAGE_EDITED)
 
 
 def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -419,8 +419,6 @@ def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_fix_route(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.statement in scope.ack_path:
-        scope.add_report_note("an ACK with a wrong Request-URI or Route is not repaired")
     scope.emit_line("request.fix_route()")
     return TRUE_LITERAL
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from workers.convert.functions.destinations import report_that_ack_ignores_destination
 from workers.convert.functions.shared_tables import declare_shared_table
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
@@ -75,7 +74,6 @@ def _build_gateway_selection_expression(
     """
     if scope.routing_phase not in (ROUTING_PHASE_REQUEST, ROUTING_PHASE_FAILURE):
         return reject_script_function_call(scope, call, "gateways are selected before the relay")
-    report_that_ack_ignores_destination(scope)
     _report_selection_by_two_modules(scope, call)
     scope.add_request_facts(
         Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED, *facts

@@ -11,21 +11,20 @@ from workers.convert.functions.access import report_ignored_auth_failure
 from workers.convert.functions.destinations import (
     NO_NEW_TARGET_SINCE_RELAY_FACT,
     emit_relay_option,
-    report_that_ack_ignores_destination,
 )
 from workers.convert.functions.dialogs import emit_cdr_fields
 from workers.convert.functions.media import (
     emit_anchor_media_for_late_offer,
     handle_missing_route_headers,
 )
-from workers.convert.functions.messages import build_out_of_dialog_condition
+from workers.convert.functions.messages import build_out_of_dialog_condition, set_script_wide_flag
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
     argument_text,
     reject_script_function_call,
     translate_argument,
 )
-from workers.convert.language.flow_state import Fact
+from workers.convert.language.flow_state import ACK_MASK, Fact
 from workers.convert.language.matching import build_status_test
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
@@ -33,6 +32,7 @@ from workers.convert.language.scope import (
     ROUTING_PHASE_FAILURE,
     ROUTING_PHASE_REPLY,
     ROUTING_PHASE_REQUEST,
+    SCRIPT_HANDLES_ACKS_DIFFERENTLY,
     SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
     SIDE_EFFECT_OTHER,
     SIDE_EFFECT_SETS_FLAG,
@@ -108,6 +108,7 @@ def _convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.skip_statement("Kamailio does not relay again to an unchanged destination")
         return FALSE_LITERAL
     report_ignored_auth_failure(scope)
+    _record_ack_differences(scope, next_hop)
     _emit_preloaded_route_removal(scope)
     _emit_timeout_avps(scope)
     emit_cdr_fields(scope)
@@ -144,6 +145,14 @@ def _convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         ],
     )
     return is_allowed
+
+
+def _record_ack_differences(scope: TranslationScope, next_hop: str) -> None:
+    """Record whether the core would forward an ACK differently from this relay."""
+    state = scope.flow_state.restricted_to_request_types(ACK_MASK)
+    differences = Fact.OWN_ROUTE_UNCHECKED, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MESSAGE_EDITED
+    if state and (next_hop or any(map(state.request_types_with_fact, differences))):
+        set_script_wide_flag(scope, SCRIPT_HANDLES_ACKS_DIFFERENTLY)
 
 
 def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) -> str:
@@ -220,7 +229,7 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
 
     The differences depend on what the script has done to the request before the relay.
     """
-    path = scope.flow_state
+    path = scope.flow_state.restricted_to_request_types(~ACK_MASK)  # an ACK has no responses
     if scope.routing_phase == ROUTING_PHASE_REQUEST and path.reachable_request_types_mask & ~(
         path.request_types_with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
         | path.request_types_with_fact(Fact.REQUEST_RELAYED)
@@ -277,7 +286,6 @@ def _translate_address_argument(scope: TranslationScope, call: Call) -> str | No
     if not transport and scope.is_kamailio and call.name in ("t_relay", "forward"):
         transport = "$pr"  # these two use the transport on which the request arrived
     hop = f"sip:{match[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
-    report_that_ack_ignores_destination(scope)
     return as_str(translate_format_string(scope, hop)).text
 
 
@@ -324,9 +332,10 @@ def _record_entry_state_of_t_on_routes(scope: TranslationScope, kind: str) -> bo
     added = [Fact.REQUEST_RELAYED, NO_NEW_TARGET_SINCE_RELAY_FACT] * (kind == "failure_route")
     state = scope.flow_state.with_facts(added, removed)
     for key in scope.flow_state.facts_with_prefix(f"{kind}["):
-        armed_for = scope.flow_state.request_types_with_fact(key)
-        scope.store_state_at_route_call(key, state.restricted_to_request_types(armed_for))
-        has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
+        # an ACK has no transaction, and so runs none of these routes
+        if armed_for := scope.flow_state.request_types_with_fact(key) & ~ACK_MASK:
+            scope.store_state_at_route_call(key, state.restricted_to_request_types(armed_for))
+            has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
     return has_effect
 
 
@@ -403,7 +412,7 @@ def _convert_current_route_type_check(scope: TranslationScope, call: Call) -> Py
 
 
 def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.skip_statement("sipherd handles retransmissions, CANCEL and ACK before the policy runs")
+    scope.skip_statement("a request that matches a transaction never reaches the policy")
     return FALSE_LITERAL if scope.routing_phase == ROUTING_PHASE_REQUEST else TRUE_LITERAL
 
 

@@ -32,7 +32,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
-from workers.convert.tables.mappings import SEVERITY_SECURITY, NameMapping
+from workers.convert.tables.mappings import SEVERITY_SECURITY, NameMapping, split_words
 
 _CALL_TRANSLATOR_MODULES: Final = (
     called_routes,
@@ -50,6 +50,9 @@ CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     for topic in _CALL_TRANSLATOR_MODULES
     for mode, handler in topic.CALL_TRANSLATORS_BY_MODE.items()
 }
+_MODES_THAT_EDIT_THE_MESSAGE: Final = split_words(
+    "add_header remove_header add_diversion set_body substitute sdp fix_nated_sdp fix_route"
+)
 
 
 def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -97,4 +100,6 @@ def _translate_by_function_table_row(
         return PythonExpression(
             text, BOOL_TYPE, COMPARISON_PRECEDENCE if " " in text else ATOM_PRECEDENCE
         )
+    if mode in _MODES_THAT_EDIT_THE_MESSAGE:
+        scope.add_request_facts(Fact.MESSAGE_EDITED)
     return CALL_TRANSLATORS_BY_MODE[mode](scope, call)

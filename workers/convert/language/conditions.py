@@ -9,17 +9,22 @@ from operator import or_
 from typing import Final
 
 from workers.convert.functions.access import IS_AUTHENTICATED_EXPRESSION
+from workers.convert.functions.messages import set_script_wide_flag
 from workers.convert.language.expressions import USE_SEPARATE_CONDITION_HINT
 from workers.convert.language.flow_state import UNREACHABLE_CODE_STATE, Fact, FlowState
 from workers.convert.language.idioms import (
     called_functions,
     conversion_modes_of_calls,
     find_unconverted_actions,
-    selects_ack_or_cancel,
+    selects_method,
     walk_statements,
 )
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.scope import ROUTING_PHASE_REQUEST, TranslationScope
+from workers.convert.language.scope import (
+    ROUTING_PHASE_REQUEST,
+    SCRIPT_HANDLES_ACKS_DIFFERENTLY,
+    TranslationScope,
+)
 from workers.convert.output.code import (
     AUTH_FAILURE_RETURN_CODE,
     FALSE_LITERAL,
@@ -136,9 +141,7 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         scope.current_function.assigned_variables = assigned
         translate_if(scope, nested)
         return
-    if selects_ack_or_cancel(test):
-        others = scope.narrow_flow_state(before, test, True)
-        _report_dropped_ack_cancel_actions(scope, statement.then_body, not others)
+    _check_ack_and_cancel_actions(scope, test, True, statement.then_body, before)
     notes = slice(verdict_count, len(scope.report.verdicts_with_line_ranges))
     read_by_test = _variables_read(scope)
     scope.enclosing_conditions.append(test)
@@ -176,14 +179,13 @@ def _report_dropped_if_branches(
     scope: TranslationScope, statement: IfStatement, code: PythonExpression, before: FlowState
 ) -> None:
     """Report the branches of an `if` statement that can never run in sipherd. Such a branch is
-    taken only by ACK and CANCEL, which never reach a policy, or it depends on a function result
+    taken only by requests that the core handles itself, or it depends on a function result
     that cannot occur in sipherd.
     """
     test, is_true = statement.test, code == TRUE_LITERAL
-    if selects_ack_or_cancel(test, False) and not scope.narrow_flow_state(before, test, False):
-        _report_dropped_ack_cancel_actions(
-            scope, _unreachable_statements(scope, statement.else_body)
-        )
+    if scope.narrow_flow_state(before, test, False).possible_sip_methods <= {"ACK"}:
+        lost = _unreachable_statements(scope, statement.else_body)
+        _check_ack_and_cancel_actions(scope, test, False, lost, before)
     if not is_true and code != FALSE_LITERAL:
         return
     modes = conversion_modes_of_calls(test) - _MODES_NOT_REPORTED_IF_CONSTANT
@@ -238,22 +240,34 @@ def _split_condition(statement: IfStatement) -> IfStatement | None:
     return replace(statement, test=test.left, else_body=inner)
 
 
-def _report_dropped_ack_cancel_actions(
-    scope: TranslationScope, statements: list[Statement], is_only_for_them: bool = True
+def _check_ack_and_cancel_actions(
+    scope: TranslationScope,
+    test: Expression,
+    result: bool,
+    body: list[Statement],
+    before: FlowState,
 ) -> None:
-    """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
-    if scope.routing_phase == ROUTING_PHASE_REQUEST:
-        if is_only_for_them:
-            scope.skip_statement("sipherd handles ACK and CANCEL before the policy runs")
-        if action := next(find_unconverted_actions(statements, scope.route_blocks, True), ""):
-            scope.add_report_note(f"{action} does not run for ACK or CANCEL")
+    """Examine the statements that run if `test` has `result`, if that selects ACK or CANCEL. An
+    action for an ACK makes the policy receive ACKs, and one for a CANCEL is reported.
+    """
+    for method in ("ACK", "CANCEL") if scope.routing_phase == ROUTING_PHASE_REQUEST else ():
+        if not selects_method(test, method, result):
+            continue
+        if not scope.narrow_flow_state(before, test, result):
+            scope.skip_statement(f"sipherd handles this {method} before the policy runs")
+        action = next(find_unconverted_actions(body, scope.route_blocks, method), "")
+        if action and method == "ACK":
+            set_script_wide_flag(scope, SCRIPT_HANDLES_ACKS_DIFFERENTLY)
+        elif action:
+            scope.add_report_note(f"{action} does not run for CANCEL")
 
 
 def _unreachable_statements(scope: TranslationScope, branch: list[Statement]) -> list[Statement]:
     """Return the script statements that can never run because the `if` branch `branch` is never
     taken.
     """
-    if scope.flow_state or (branch and isinstance(branch[-1], JumpStatement)):
+    is_reached = scope.flow_state.possible_sip_methods - {"ACK"}
+    if is_reached or (branch and isinstance(branch[-1], JumpStatement)):
         return branch
     return [*branch, *scope.following_statements()]
 

@@ -22,11 +22,12 @@ from workers.convert.script.grammar import (
 from workers.convert.tables.mappings import split_words
 
 TRACKED_SIP_METHODS: Final = split_words(
-    "INVITE REGISTER OPTIONS MESSAGE SUBSCRIBE NOTIFY PUBLISH BYE UPDATE INFO REFER PRACK other"
+    "INVITE REGISTER OPTIONS MESSAGE SUBSCRIBE NOTIFY PUBLISH BYE UPDATE INFO REFER PRACK ACK other"
 )
 # Each method has two kinds of request, initial and in-dialog, with a bit for each.
 _METHOD_MASKS: Final = {method: 3 << 2 * at for at, method in enumerate(TRACKED_SIP_METHODS)}
 IN_DIALOG_REQUESTS_MASK: Final = sum(2 << 2 * at for at in range(len(TRACKED_SIP_METHODS)))
+ACK_MASK: Final = _METHOD_MASKS["ACK"]
 
 
 class Fact(StrEnum):
@@ -51,6 +52,8 @@ class Fact(StrEnum):
     GATEWAY_IN_REQUEST_URI = "the original has put the selected gateway into the Request-URI"
     NAT_CONTACT_FIXED = "the original has put the source address into the Contact"
     PRELOADED_ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
+    OWN_ROUTE_UNCHECKED = "the ACK may lack this server's Route"
+    MESSAGE_EDITED = "the script has changed a header, the body or the send socket"
     NOT_RECORD_ROUTED = "the script has neither record-routed the request nor hidden its topology"
     PATH_HEADER_NOT_ADDED = "the script has not added a Path header"
     NOT_AUTHENTICATED = "the script has not checked the credentials"
@@ -192,7 +195,11 @@ REQUEST_ARRIVAL_STATE: Final = FlowState(
             IN_DIALOG_REQUESTS_MASK,
         ),
     ]
-)
+).restricted_to_request_types(~ACK_MASK)
+# for a policy with `acks=True`, which gets only those that have a To tag
+ACK_ARRIVAL_STATE: Final = FlowState(
+    [(frozenset({Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.OWN_ROUTE_UNCHECKED}), ACK_MASK)]
+).restricted_to_request_types(IN_DIALOG_REQUESTS_MASK)
 
 
 def methods_tested_by_condition(value: Expression, defines: Mapping[str, str]) -> set[str] | None:
@@ -212,7 +219,7 @@ def methods_tested_by_condition(value: Expression, defines: Mapping[str, str]) -
     if value.operator == "==":  # only the keyword `method` ignores case
         is_plain = text.isupper() or value.left.text == "method"
         return {text.upper()} if text.isalpha() and is_plain else None
-    known = {*TRACKED_SIP_METHODS[:-1], "ACK", "CANCEL"}
+    known = {*TRACKED_SIP_METHODS[:-1], "CANCEL"}
     names = {item.strip("^$()") for item in text.upper().split("|")}
     if not names <= known or text.count("(") != text.count(")"):
         return None
@@ -238,7 +245,7 @@ def narrow_state_by_condition(
     methods = methods_tested_by_condition(test, defines)
     if methods is not None:
         mask = sum(_METHOD_MASKS.get(item, 0) for item in methods)
-        is_uncommon = bool(methods - {*TRACKED_SIP_METHODS, "ACK", "CANCEL"})
+        is_uncommon = bool(methods - {*TRACKED_SIP_METHODS, "CANCEL"})
         return state_before.restricted_to_request_types(
             mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
         )
@@ -246,8 +253,11 @@ def narrow_state_by_condition(
         return state_before.restricted_to_request_types(
             IN_DIALOG_REQUESTS_MASK if test_result else ~IN_DIALOG_REQUESTS_MASK
         )
-    if isinstance(test, Call) and test.name in _LOOSE_ROUTE_FUNCTIONS and not test_result:
-        return state_before.with_facts(removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
+    if isinstance(test, Call) and test.name in _LOOSE_ROUTE_FUNCTIONS:
+        disproved = Fact.OWN_ROUTE_UNCHECKED if test_result else Fact.NEXT_HOP_FROM_LOOSE_ROUTE
+        return state_before.with_facts(removed=[disproved])
+    if isinstance(test, Call) and test.name == "t_check_trans" and test_result:
+        return state_before.restricted_to_request_types(~ACK_MASK)  # the core absorbs such an ACK
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return narrow_state_by_condition(state_before, test.operand, not test_result, defines)
     if isinstance(test, BinaryOperation) and test.operator == "!=":

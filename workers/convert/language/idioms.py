@@ -1,6 +1,6 @@
 """Finds actions that would be lost in the parts of a script that are not converted to code.
 
-An example is the handling of ACK and CANCEL, which sipherd's core does itself.
+An example is the handling of CANCEL, which sipherd's core does itself.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ _MODES_OF_CALLS_SAFE_TO_OMIT: Final = frozenset(
         " consume_credentials ruri_alias new_transaction"
     )
 )
-_ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}
+_MODES_THAT_SET_A_DESTINATION: Final = split_words(
+    "relay change_user change_host set_uri substitute_uri set_next_hop send_socket lookup dispatch"
+)
+_DESTINATION_VARIABLES: Final = split_words("$ru $ruri $rU $rd $rp $du $fs $socket_out")
 _VAR_OR_AVP_PATTERN: Final = re.compile(r"\$\(?(?:var|x?avp)\(")
 # Routes whose usual work sipherd does in its own way, with the further actions that this covers.
 _REDUNDANT_CALLS_REGEX_BY_ROUTE: Final = {
@@ -79,18 +82,20 @@ def _tested_methods(test: Expression) -> set[str] | None:
     return methods_tested_by_condition(test, {})
 
 
-def selects_ack_or_cancel(test: Expression, result: bool = True) -> bool:
-    """Return True if the script condition `test` checks for ACK or CANCEL and can be true for such
+def selects_method(test: Expression, method: str, result: bool = True) -> bool:
+    """Return True if the script condition `test` checks for `method` and can be true for such
     a request. With `result=False`, return True if it can be false for one, so that the `else` block
     runs.
     """
     if isinstance(test, UnaryOperation) and test.operator == "!":
-        return selects_ack_or_cancel(test.operand, not result)
+        return selects_method(test.operand, method, not result)
     if isinstance(test, BinaryOperation) and test.operator == "!=":
-        return selects_ack_or_cancel(BinaryOperation("==", test.left, test.right), not result)
+        return selects_method(BinaryOperation("==", test.left, test.right), method, not result)
     if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
-        return selects_ack_or_cancel(test.left, result) or selects_ack_or_cancel(test.right, result)
-    return result and bool((methods_tested_by_condition(test, {}) or set()) & _ACK_OR_CANCEL)
+        return selects_method(test.left, method, result) or selects_method(
+            test.right, method, result
+        )
+    return result and method in (methods_tested_by_condition(test, {}) or ())
 
 
 def called_functions(statement: Statement) -> list[Call]:
@@ -102,14 +107,17 @@ def called_functions(statement: Statement) -> list[Call]:
 
 
 def walk_statements(
-    statements: list[Statement], routes: RouteBlocksByTypeAndName, for_ack_or_cancel: bool = False
+    statements: list[Statement], routes: RouteBlocksByTypeAndName, method: str = ""
 ) -> Iterator[Statement]:
-    """Yield the statements, those in their blocks, and those in the routes that they call."""
+    """Yield the statements, those in their blocks, and those in the routes that they call.
+
+    With `method`, which is ACK or CANCEL, leave out the blocks that are for other methods.
+    """
     waiting, seen = statements[::-1], set()
     while waiting:
         current = waiting.pop()
-        if for_ack_or_cancel and isinstance(current, IfStatement) and _tested_methods(current.test):
-            is_taken = selects_ack_or_cancel(current.test)
+        if method and isinstance(current, IfStatement) and _tested_methods(current.test):
+            is_taken = selects_method(current.test, method)
             waiting += reversed(current.then_body if is_taken else current.else_body)
             continue
         yield current
@@ -122,19 +130,25 @@ def walk_statements(
 
 
 def find_unconverted_actions(
-    statements: list[Statement], routes: RouteBlocksByTypeAndName, for_ack_or_cancel: bool = False
+    statements: list[Statement], routes: RouteBlocksByTypeAndName, method: str = ""
 ) -> Iterator[str]:
     """Yield the script text of each call or assignment in `statements` whose effect would be lost
     by not converting them.
     """
-    for statement in walk_statements(statements, routes, for_ack_or_cancel):
+    reached = [*walk_statements(statements, routes, method)]
+    # t_relay() sends a CANCEL to its INVITE's branches, and the flow analysis follows an ACK.
+    ignores_destination = bool(method) and not any(
+        call.name == "forward" for statement in reached for call in called_functions(statement)
+    )
+    for statement in reached:
         if isinstance(statement, AssignStatement):
             target = format_expression(statement.target)
-            if not _VAR_OR_AVP_PATTERN.match(target):
+            is_ignored = ignores_destination and target in _DESTINATION_VARIABLES
+            if not (is_ignored or _VAR_OR_AVP_PATTERN.match(target)):
                 yield f"{target} = {format_expression(statement.value)}"
         for call in called_functions(statement):
             is_route = (call.name, first_argument(call)) in routes
-            if not is_route and not _is_safe_to_omit(call, for_ack_or_cancel):
+            if not is_route and not _is_safe_to_omit(call, bool(method), ignores_destination):
                 yield format_expression(call)
 
 
@@ -177,7 +191,7 @@ def is_called_conditionally(name: str, routes: RouteBlocksByTypeAndName) -> bool
     return name not in reached
 
 
-def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool) -> bool:
+def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool, ignores_destination: bool) -> bool:
     row = CONVERSION_BY_FUNCTION_NAME.get(call.name)
     if row is None:
         return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset", "strempty")
@@ -185,8 +199,9 @@ def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool) -> bool:
         return for_ack_or_cancel
     if row.conversion_mode == "flag":
         return for_ack_or_cancel or call.name.startswith("is")
-    if row.conversion_mode == "relay":  # the core relays them, but not to an address of the script
-        return for_ack_or_cancel and not re.search(r"[.:$]|_to", format_expression(call))
+    if row.conversion_mode in _MODES_THAT_SET_A_DESTINATION:
+        is_plain_relay = re.fullmatch(r"(?:t_relay|forward)\([^.:$]*", format_expression(call))
+        return ignores_destination or (for_ack_or_cancel and bool(is_plain_relay))
     is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
     if is_limited and first_argument(call):
         return bool(re.fullmatch(row.arguments[0], first_argument(call)))

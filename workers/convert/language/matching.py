@@ -42,7 +42,7 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
     The condition omits methods that no message can have at this point of the converted script.
     """
     possible = scope.flow_state.possible_sip_methods
-    odd = sorted(methods - {*TRACKED_SIP_METHODS, "ACK", "CANCEL"}) if "other" in possible else []
+    odd = sorted(methods - {*TRACKED_SIP_METHODS, "CANCEL"}) if "other" in possible else []
     tested = [method for method in TRACKED_SIP_METHODS if method in methods & possible]
     others = [method for method in TRACKED_SIP_METHODS if method in possible - methods]
     if not tested and not odd:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import reduce
+from functools import partial, reduce
 from typing import Final
 
 from workers.convert.language.conditions import DEFAULT_UNREACHABLE_CODE_REASON
-from workers.convert.language.flow_state import REQUEST_ARRIVAL_STATE, FlowState
+from workers.convert.language.flow_state import ACK_ARRIVAL_STATE, REQUEST_ARRIVAL_STATE, FlowState
 from workers.convert.language.idioms import called_functions, first_argument
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
     ROUTING_PHASE_BY_ROUTE_TYPE,
+    SCRIPT_HANDLES_ACKS_DIFFERENTLY,
+    SCRIPT_PROPERTY_ROUTES_ACKS,
     SUBROUTE_TYPES,
     RouteTranslation,
     TranslationScope,
@@ -45,10 +47,27 @@ def translate_routes(
     script: ScriptIndex,
     constants: dict[str, str],
 ) -> tuple[RouteTranslator, ReportCollector]:
-    """Translate all routes of a script, repeating until a pass changes nothing.
+    """Translate all routes of a script, and return the translator and its conversion report.
 
-    Return the translator of the last pass and its conversion report.
+    Running the policy for ACKs costs CPU time. So they are left to the core, unless the translation
+    with them finds one that is relayed differently, or the one without them loses an action.
     """
+    translate = partial(_translate_until_stable, blocks, lines, script)
+    chosen = translate(constants | {SCRIPT_PROPERTY_ROUTES_ACKS: ""})
+    if SCRIPT_HANDLES_ACKS_DIFFERENTLY not in chosen.variable_usage:
+        without_acks = translate(constants)
+        if SCRIPT_HANDLES_ACKS_DIFFERENTLY not in without_acks.variable_usage:
+            chosen = without_acks
+    return chosen, chosen.report
+
+
+def _translate_until_stable(
+    blocks: list[RouteBlock],
+    lines: list[SourceLine],
+    script: ScriptIndex,
+    constants: dict[str, str],
+) -> RouteTranslator:
+    """Translate all routes until a pass changes nothing, and return that pass."""
     by_name = {(block.route_type, block.name): block for block in reversed(blocks)}
     plain = [(name, block) for (kind, name), block in by_name.items() if kind == "route" and name]
     by_name |= {(kind, name): block for kind in SUBROUTE_TYPES.values() for name, block in plain}
@@ -76,7 +95,7 @@ def translate_routes(
             mark[2].explanation != DEFAULT_UNREACHABLE_CODE_REASON,
         )
     )
-    return now, now.report
+    return now
 
 
 def _route_function_names(scope: TranslationScope) -> list[str]:
@@ -164,6 +183,8 @@ class TranslationPass(RouteTranslator):
         this route has been translated yet.
         """
         states = [*self.route_entry_states.get(key, {}).values()]
+        if key == MAIN_ROUTE and SCRIPT_PROPERTY_ROUTES_ACKS in self.constants:
+            states += [REQUEST_ARRIVAL_STATE, ACK_ARRIVAL_STATE]
         known = dict.get(self.previous_pass_route_summaries, key)
         if (
             self.pass_number >= _PASSES_BEFORE_FORCED_CONVERGENCE

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from keyword import kwlist
 from typing import Any, Final, TypeVar
 
-from workers.convert.language.ack_path import AckPath
 from workers.convert.language.flow_state import (
     REQUEST_ARRIVAL_STATE,
     UNREACHABLE_CODE_STATE,
@@ -85,6 +84,9 @@ SCRIPT_PROPERTY_USES_DISPATCHER_FILE = "the sets of dispatcher come from a file,
 SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT = "the script ends calls at their timeout"
 SCRIPT_PROPERTY_EXTRA_CDR_FIELDS = "the extra CDR fields, as name=variable"
 SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE = "the script looks at the Route of new requests"
+SCRIPT_PROPERTY_ROUTES_ACKS = "the policy gets the ACKs, and the flow analysis includes them"
+# A key in `TranslationScope.variable_usage`, which each pass computes anew.
+SCRIPT_HANDLES_ACKS_DIFFERENTLY = "the script may do more with an ACK than the core does by default"
 
 
 class OperandNeedsStatementError(Exception):
@@ -214,7 +216,6 @@ class TranslationScope:
         self.route_blocks = route_blocks
         self.script = script
         self.defines = script.defines
-        self.ack_path: AckPath = last.ack_path if last else AckPath(route_blocks, script)
         self.source_location_by_line = source_location_by_line
         self.report = report
         self.function_name_by_route: dict[tuple[str, str], str] = (

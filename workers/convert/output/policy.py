@@ -17,6 +17,7 @@ from workers.convert.language.scope import (
     ROUTING_PHASE_BY_ROUTE_TYPE,
     ROUTING_PHASE_REPLY,
     SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
+    SCRIPT_PROPERTY_ROUTES_ACKS,
     SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
     TranslatedRouteSummary,
 )
@@ -242,7 +243,8 @@ class PolicyBuilder:
             for item, value in summary.initial_value_by_variable.items()
             if item in names
         ]
-        decorator = ["@sipherd.on_every_request"] * (key == MAIN_ROUTE)
+        options = "(acks=True)" * (SCRIPT_PROPERTY_ROUTES_ACKS in self.translator.constants)
+        decorator = [f"@sipherd.on_every_request{options}"] * (key == MAIN_ROUTE)
         lines = [
             *decorator,
             head,

@@ -224,7 +224,7 @@ def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
     targets = [current_target(request), *request.values.pop("branches", ())]
     for target in () if request.values.get("is_serial") else targets:
         target.q = 1  # the original forks in parallel, whatever the q values are
-    return targets
+    return targets[:1] if request.method == "ACK" else targets  # which it never forks
 
 
 def ignores_maddr(request: sipherd.Request, uri: sipherd.Uri) -> bool:
@@ -309,6 +309,8 @@ async def relay_with_routes(
     for it. Return False if nothing is sent.
     """
     values, targets, on_reply = request.values, None, request.values.get("on_reply")
+    if request.method == "ACK":  # it has no transaction, and so no such routes
+        return bool((await relay(request, None, next_hop)).ok)
     if values.get("failure") is not None and not can_relay_again(request, needs_new_target):
         return False
     on_branch = values.pop("on_branch", None) if IS_KAMAILIO else values.get("on_branch")

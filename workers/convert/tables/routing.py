@@ -77,7 +77,7 @@ it only affects the debug log | done
     script_trace setdebug resetdebug (...)
 sipherd uses the timers and the DNS failover of the RFCs for every request | remark comfort
     t_set_max_lifetime t_set_retr t_set_disable_failover udp_mtu_try_proto
-sipherd handles retransmissions, CANCEL and ACK before the policy runs | check_transaction
+a request that matches a transaction never reaches the policy | check_transaction
     t_check_trans t_precheck_trans t_is_retr_async_reply t_lookup_request t_lookup_cancel
     t_relay_cancel
 username and password of a gateway | uac_auth
