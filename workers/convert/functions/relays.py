@@ -25,7 +25,7 @@ from workers.convert.language.arguments import (
     translate_argument,
 )
 from workers.convert.language.flow_state import ACK_MASK, Fact
-from workers.convert.language.matching import build_status_test
+from workers.convert.language.matching import build_status_test, highest_matching_status
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     ROUTING_PHASE_BRANCH,
@@ -247,7 +247,7 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
 def _ignores_failure_responses(node: object) -> bool:
     """Return True if a statement of a reply route only logs, or runs only for 1xx and 2xx."""
     if isinstance(node, IfNode) and not node.else_body:
-        return bool(re.fullmatch(r"reply\.status (?:< 300|== [12]\d\d)", node.test.text))
+        return highest_matching_status(node.test.text) < 300
     return getattr(node, "text", "").startswith("request.log(")
 
 

@@ -19,7 +19,7 @@ from workers.convert.language.idioms import (
     selects_method,
     walk_statements,
 )
-from workers.convert.language.matching import build_method_test
+from workers.convert.language.matching import build_method_test, highest_matching_status
 from workers.convert.language.scope import (
     ROUTING_PHASE_REQUEST,
     SCRIPT_HANDLES_ACKS_DIFFERENTLY,
@@ -333,6 +333,8 @@ def _translate_if_branches(
             and "relay" in conversion_modes_of_calls(statement.test)
         ):
             scope.add_request_facts(removed=[Fact.RELAY_RESULT_AWAITED])  # nothing was relayed
+        if "reply.status" in code.text and highest_matching_status(condition.text) < 200:
+            scope.add_request_facts(removed=[Fact.FINAL_RESPONSE])
         is_rejected = condition.text == negate_expression(IS_AUTHENTICATED_EXPRESSION).text
         if is_rejected:
             scope.add_request_facts(

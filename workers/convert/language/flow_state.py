@@ -61,6 +61,7 @@ class Fact(StrEnum):
     NEXT_HOP_FROM_LOOSE_ROUTE = "loose_route() has made a further Route the next hop"
     IN_DEFAULT_REPLY_ROUTE = "the default reply route runs, or has called this route"
     IN_NAMED_REPLY_ROUTE = "a reply route from t_on_reply() runs, or has called this route"
+    FINAL_RESPONSE = "the reply route runs for a final response"
     MSG_APPLY_CHANGES_CALLED = "msg_apply_changes() has run"
 
 

@@ -28,6 +28,7 @@ from workers.convert.output.code import (
     parse_expression,
     quote_python_string,
     regex_literal,
+    split_outside_brackets,
     str_literal,
     str_literal_value,
 )
@@ -126,6 +127,16 @@ def build_status_test(scope: TranslationScope, name: str, pattern: str) -> Pytho
     if re.search(r"\$\(?[A-Za-z]", pattern):
         return scope.report_unsupported(pattern, "the pattern contains a variable")
     return _build_status_set_test(name, source)
+
+
+def highest_matching_status(condition: str) -> int:
+    """Return an upper bound of the status codes for which a reply route's Python test is true."""
+    for operator, combine in ((" or ", max), (" and ", min)):
+        parts = split_outside_brackets(condition, (operator,))
+        if parts[1:] and " if " not in condition:
+            return combine(highest_matching_status(part.removeprefix(operator)) for part in parts)
+    match = re.fullmatch(r"(?:\d+ <= )?reply\.status (<|<=|==|in) \(?(\d+(?:, \d+)*)\)?", condition)
+    return max(map(int, match[2].split(","))) - (match[1] == "<") if match else 699
 
 
 @cache

@@ -134,7 +134,7 @@ class RouteTranslator(TranslationScope):
         self.flow_state = entry_state = entry_state or REQUEST_ARRIVAL_STATE
         if kind == "onreply_route":
             fact = Fact.IN_NAMED_REPLY_ROUTE if block.name else Fact.IN_DEFAULT_REPLY_ROUTE
-            self.flow_state = entry_state.with_facts([fact])
+            self.flow_state = entry_state.with_facts([fact, Fact.FINAL_RESPONSE])
         self.current_function = RouteTranslationState(key, context)
         self.flow_state_at_returns = UNREACHABLE_CODE_STATE
         self.return_code = None
@@ -469,7 +469,7 @@ class RouteTranslator(TranslationScope):
                 PythonExpression("reply.status < 200", BOOL_TYPE, COMPARISON_PRECEDENCE),
                 "reply.drop()",
             )
-            if (
+            if self.may_have_request_fact(Fact.FINAL_RESPONSE) and (
                 self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
                 or self.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
             ):
