@@ -46,6 +46,12 @@ def remove_own_routes(relay: Relay) -> bool:
         # Path and Service-Route entries often have a user part, as in <sip:term@proxy;lr>.
         if (uri.user and not uri.lr) or not identity.is_ours(uri):
             break
+        # All our Record-Route entries are signed. An unsigned one that only names a local domain
+        # belongs to another proxy of that domain, such as an edge proxy.
+        if cookie_seen and not (
+            uri.param(b"k") or identity.is_listening_address(uri.host, uri.port)
+        ):
+            break
         relay.own_route_count += 1
         if not cookie_seen:
             cookie_seen = _has_valid_route_cookie(relay, uri)

@@ -57,6 +57,14 @@ def test_own_route_entries_are_removed_from_top(tmp_path, route, left):
     assert [value.decode() for value in relay.get_remaining_routes()] == left
 
 
+def test_route_of_another_proxy_in_a_local_domain_is_kept(tmp_path):
+    node, edge = world(tmp_path), "<sip:example.com;lr>"
+    route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie_of(node, request())}>, {edge}"
+    relay = relay_of(node, request("BYE", headers=route, to_tag="b"))
+    assert remove_own_routes(relay)
+    assert relay.get_remaining_routes() == [edge.encode()]
+
+
 def test_route_cookie_is_valid_in_both_directions(tmp_path):
     node = world(tmp_path)
     cookie = cookie_of(node, request())
