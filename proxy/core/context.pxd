@@ -24,6 +24,7 @@ cdef class WorkerContext:
     cdef readonly type proxy_request_subclass
     cdef readonly FeatureRegistry features
     cdef public double timer_c_s
+    cdef public bint forwards_503
     cdef public double dns_failover_timeout_s
     cdef public double trying_delay_s
     cdef public double invite_timeout_s

@@ -102,6 +102,7 @@ class WorkerContext:
         self.send_to_anycast_peers: Callable[[bytes], None] | None = None
         # the time of this loop iteration, and timeouts
         self.now, self.wall, self.wall_ms, self.timer_c_s = 0.0, 0, 0, timer_c_s
+        self.forwards_503 = False
         self.invite_timeout_s = 0.0  # default INVITE timeout in seconds; 0: none
         self.trying_delay_s = 0.2  # seconds until 100 Trying (§17.2.1)
         self.dns_failover_timeout_s = 4.0  # seconds without a response until DNS failover

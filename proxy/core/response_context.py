@@ -108,10 +108,10 @@ class ResponseContext(BranchOwner):
         message = best_branch.response
         if (
             message is None
-            or message.status == 503
+            or (message.status == 503 and not self.worker.forwards_503)
             or (message.status == 408 and not self.is_invite)
         ):
-            # a downstream 503 must not be forwarded (§16.7 step 6)
+            # a downstream 503 should not be forwarded (§16.7 step 6)
             self._send_generated_failure(self._upstream_status_for_failure(best_branch.status), now)
             return
         branches = self.branches[self.first_branch_index_for_best_response :]
@@ -167,7 +167,7 @@ class ResponseContext(BranchOwner):
         Only the branches from index `first_index` on are considered, if there are any.
         """
         best = self.best_failed_branch(first_index)
-        if best.response is None or best.status == 503:
+        if best.response is None or (best.status == 503 and not self.worker.forwards_503):
             return self._upstream_status_for_failure(best.status)
         return best.status
 

@@ -53,6 +53,11 @@ class RoutingSettings(SettingsSection):
     failover, the timeout restarts with only the time that was left.
     """
 
+    forward_503: Annotated[StrictBool, RELOADABLE] = False
+    """Forward a 503 from downstream with its headers, such as Retry-After, instead of responding
+    with 500 (RFC 3261 §16.7). The sender may then take this server for overloaded and avoid it.
+    """
+
     emergency: Annotated[tuple[EmergencyDestination, ...], Field(max_length=64), RELOADABLE] = (
         "112",
         "911",

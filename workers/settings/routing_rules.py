@@ -21,11 +21,12 @@ from workers.settings.sections import Config
 
 
 def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
-    """Apply the configured timers, transaction limit and emergency numbers to a worker."""
+    """Apply the settings for timers, the transaction limit, 503 responses and emergency numbers."""
     worker.emergency_call_matcher = build_emergency_matcher(config)
     worker.timer_c_s = float(config.limits.timer_c_seconds)
     worker.dns_failover_timeout_s = config.resolver.failover_seconds
     worker.invite_timeout_s = float(config.routing.answer_seconds)
+    worker.forwards_503 = config.routing.forward_503
     restart = config.routing.ring_timeout_restart
     worker.features[RingTimeoutRestart] = (
         None if restart == "never" else RingTimeoutRestart(at_every_1xx=restart == "every_1xx")

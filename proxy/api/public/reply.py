@@ -268,8 +268,11 @@ class RelayResult:
     @property
     def had_response(self) -> bool:
         """True if any response, even 100 Trying, has arrived since the request was forwarded."""
-        if self.ok or self._internal_result.response is not None:
-            return True
+        return self.ok or self._internal_result.response is not None or self.had_provisional
+
+    @property
+    def had_provisional(self) -> bool:
+        """True if a provisional response, even 100 Trying, has arrived for a relay that failed."""
         branches = () if self._fork is None else self._fork.branches[self._first_branch_index :]
         return any(branch.has_provisional_response for branch in branches)
 

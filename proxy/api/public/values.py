@@ -388,7 +388,9 @@ class Target:
 
     @property
     def received(self) -> str | None:
-        """The "host:port" at which a contact behind NAT or on a connection is reached, or None."""
+        """The "host:port" at which a contact behind NAT or on a connection is reached, or None.
+        For a connection, parameters such as ";transport=tcp" follow.
+        """
         return decode_text(self._target.received) or None
 
     @property
