@@ -143,6 +143,14 @@ def test_flood_check_that_only_bans_becomes_the_flood_guard(tmp_path):
         assert "flood" not in converted_settings(tmp_path, PIKE + ROUTE.format(lines))
 
 
+def test_flood_guard_exempts_the_own_addresses_if_the_script_does(tmp_path):
+    head = f"{PIKE}listen=udp:10.0.0.1:5060 advertise 192.0.2.9:5060\nalias=192.0.2.8\n"
+    script = head + ROUTE.format(f"if (src_ip != myself) {{ {ENFORCED_BAN} }}")
+    trusted = converted_settings(tmp_path, script)["flood"]["trusted"]
+    assert {"10.0.0.1", "192.0.2.9", "192.0.2.8"} <= set(trusted)
+    assert "trusted" not in converted_settings(tmp_path, head + ROUTE.format(ENFORCED_BAN))["flood"]
+
+
 def test_flood_check_counts_only_the_requests_that_reach_it(tmp_path, monkeypatch):
     lines = 'if ($rU == "1" && !pike_check_req()) { sl_send_reply(429, "Flood"); exit; }'
     kit = converted_kit(tmp_path, PIKE + ROUTE.format(lines + 'sl_send_reply(404, "Passed");'))

@@ -48,7 +48,7 @@ def describe_message(captured: CapturedMessage) -> list[str]:
     if method == "CANCEL" or is_internal or (method == "ACK" and len(message.named(b"Via")) == 1):
         return found  # the server's own message
     ignored = _IGNORED_HEADERS + (
-        ("accept", "accept-encoding", "allow", "supported")
+        ("accept", "allow", "supported")
         if method in ("OPTIONS", "REGISTER") and not message.is_request
         else ()
     )

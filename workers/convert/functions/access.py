@@ -339,6 +339,8 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
         table = declare_shared_table(scope, "pike_hits", 2 * int(unit))
         return PythonExpression(f"pike_check(request, {table}, {limit}, {unit})", BOOL_TYPE)
     scope.constants["[flood] enabled"] = "true"
+    if scope.enclosing_conditions:  # `src_ip != myself`; the addresses are added with the settings
+        scope.constants["[flood] trusted"] = "[]"
     scope.constants["[flood] sampling_time_unit"] = unit
     scope.constants["[flood] reqs_density_per_unit"] = limit
     scope.constants["[flood] remove_latency"] = str(seconds)

@@ -58,6 +58,7 @@ from workers.convert.output.code import (
     int_literal_value,
     logical_and,
     negate_expression,
+    parse_expression,
 )
 from workers.convert.output.layout import IfNode
 from workers.convert.script.grammar import Call, IfStatement, format_expression
@@ -66,6 +67,14 @@ from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
 _CODE_FOR_FAILED_RELAY_RESULT: Final = 'request.values["failure"]'
 _CODE_FOR_FAILED_RELAY_STATUS: Final = "failure_status(request)"
+# Kamailio marks a branch as replied only after the failure route for its final response has run.
+_CODE_FOR_FAILURE_TESTS: Final = {
+    "t_branch_timeout": f"is_timeout({_CODE_FOR_FAILED_RELAY_RESULT})",
+    "t_any_timeout": 'any(is_timeout(attempt) for attempt in request.values["attempts"])',
+    "t_branch_replied": f"{_CODE_FOR_FAILED_RELAY_RESULT}.had_provisional",
+    "t_any_replied": f"{_CODE_FOR_FAILED_RELAY_RESULT}.had_provisional"
+    ' or any(attempt.had_response for attempt in request.values["attempts"][:-1])',
+}
 _NO_RESPONSE_REPORT_TEXT: Final = "there is no response at this point"
 # The key in `request.values` that holds the armed route of each type.
 _ARMED_ROUTE_KEY_BY_ROUTE_TYPE: Final = {
@@ -434,11 +443,8 @@ def _convert_response_status_test(scope: TranslationScope, call: Call) -> Python
             if is_known
             else reject_script_function_call(scope, call, "test it in a failure route")
         )
-    if name != "t_local_replied":
-        test = "is_timeout({})" if name.endswith("timeout") else "{}.had_response"
-        in_any = f'any({test.format("attempt")} for attempt in request.values["attempts"])'
-        text = in_any if name.startswith("t_any") else test.format(_CODE_FOR_FAILED_RELAY_RESULT)
-        return PythonExpression(text, BOOL_TYPE)
+    if name in _CODE_FOR_FAILURE_TESTS:
+        return parse_expression(_CODE_FOR_FAILURE_TESTS[name], BOOL_TYPE)
     if argument_text(scope, call) == "last":
         text = f"{_CODE_FOR_FAILED_RELAY_RESULT}.response is None"
         return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)

@@ -76,7 +76,7 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         text = "a response after the relay cancels it; the original let it continue"
         scope.add_report_note(text)
     arguments = [status.text]
-    text = argument_text(scope, call, 1)
+    text = argument_text(scope, call, 1).rstrip("\r\n")
     # Kamailio's t_reply() takes a variable or a constant, but no mixture.
     is_literal = scope.is_kamailio and call.name == "t_reply" and not text.startswith("$")
     reason = str_literal(text) if is_literal else as_str(translate_format_string(scope, text))
@@ -108,7 +108,8 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
     report_ignored_message_edits(scope, call)
     has_no_user = PythonExpression("not request.uri.user", BOOL_TYPE, NOT_PRECEDENCE)
     test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)
-    headers = '{"Accept": "*/*", "Accept-Encoding": "", "Accept-Language": "en"}'
+    encoding = '"Accept-Encoding": "", ' * scope.is_kamailio
+    headers = f'{{"Accept": "*/*", {encoding}"Accept-Language": "en"}}'
     scope.emit_guarded(test, f"request.reply(200, headers={headers})")
     return test
 
@@ -142,7 +143,7 @@ def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpress
             scope, call, "only an on_reply handler can change a response"
         )
     if "503" in " ".join(map(format_expression, scope.enclosing_conditions)):
-        scope.add_report_note("a 503 becomes 500 without running a reply route")
+        scope.add_report_note("a 503 runs a reply route only with [routing] forward_503")
     status = as_int(translate_argument(scope, call.arguments[0])).text
     scope.emit_line(
         f"reply.change_status({status}, {translate_argument_to_str(scope, call, 1).text})"

@@ -107,7 +107,8 @@ def with_uri_part(uri: sipherd.Uri, **part: str) -> str:
     """
     if uri.scheme == "tel":
         return re.sub(r":[^;]*", lambda _: f":{part.get('user', uri.user)}", str(uri), count=1)
-    return str(uri.replace(user=part.get("user"), host=part.get("host") or None, port=uri.port))
+    user = part["user"].replace(" ", "%20") if "user" in part else None
+    return str(uri.replace(user=user, host=part.get("host") or None, port=uri.port))
 
 
 def is_first_hop(request: sipherd.Request, reply: sipherd.Reply) -> bool:

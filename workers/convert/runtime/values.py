@@ -320,7 +320,7 @@ def change_user(request: sipherd.Request, user: str) -> None:
     if request.uri.scheme == "tel":
         request.uri = f"tel:{user}"
     else:
-        request.change_uri(user=user)
+        request.change_uri(user=user.replace(" ", "%20"))
 
 
 def source_uri(address: sipherd.Address, omits_udp: bool) -> str:

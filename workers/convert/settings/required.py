@@ -14,6 +14,7 @@ from workers.convert.language.scope import (
 )
 from workers.convert.settings.builder import SettingsBuilder, TomlValue
 from workers.convert.settings.converters import DispatcherEntry
+from workers.convert.settings.listeners import TRANSPORTS, is_unicast_ip
 
 # flags of a gateway in dispatcher.list
 _DISPATCHER_FLAG_INACTIVE, _DISPATCHER_FLAG_DISABLED, _DISPATCHER_FLAG_PROBING = 1, 4, 8
@@ -71,6 +72,9 @@ def add_required_settings(
     if builder.get_setting("dialog", "cdr_file"):
         builder.set_setting("[dialog] enabled", True)
     _track_only_created_dialogs(builder, policy)
+    _trust_own_addresses_in_flood_guard(builder)
+    if builder.script.calls("forward") and not builder.script.calls_matching("t_relay.*"):
+        builder.set_setting("[routing] forward_503", True, "forward() was stateless")
     ring_seconds = builder.get_setting("routing", "answer_seconds")
     # Only Kamailio has a second limit, max_inv_lifetime.
     if isinstance(ring_seconds, int) and ring_seconds >= _TIMER_C_S and not builder.is_kamailio:
@@ -99,6 +103,16 @@ def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
     if is_tested and not is_needed:
         note = "the script decides which calls are tracked"
         builder.set_setting("[dialog] automatic", False, note)
+
+
+def _trust_own_addresses_in_flood_guard(builder: SettingsBuilder) -> None:
+    """Fill `[flood] trusted` if the flood check has started that list for `src_ip != myself`."""
+    if builder.get_setting("flood", "trusted") is None:
+        return
+    listeners = [each for name in TRANSPORTS for each in builder.get_list_setting("listen", name)]
+    hosts = [address.rpartition(":")[0] for each in listeners for address in each.split("=")]
+    for host in filter(is_unicast_ip, hosts + builder.get_list_setting("node", "domains")):
+        builder.append_to_list_setting("flood", "trusted", host.strip("[]"), "src_ip != myself")
 
 
 def _make_expires_consistent(builder: SettingsBuilder) -> None:

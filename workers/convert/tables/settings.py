@@ -100,6 +100,8 @@ SETTING_TABLE_TEXT: Final = """
     tm.restart_fr_on_each_reply=1
 [routing] ring_timeout_restart = "first_18x" | set
     tm.restart_fr_on_each_reply=0
+[routing] forward_503 = true | set
+    disable_503_translation=1 tm.remap_503_500=0
 [limits] timer_c_seconds | number
     tm.max_inv_lifetime
 [resolver] failover_seconds | number
@@ -236,9 +238,9 @@ tunes the old server's processes, memory, caches or database access | nothing
     avpops.buf_size cfgutils.lock_*_size *.*hash_size *.fetch_rows *.*_procs htable.timer_interval
     *.enable_stats *.reload_delta mem* *.version_table *.skip_version_check db_*.*_interval
     db_*.*_queries db_*.*_threshold cachedb_local.cache_table_size cachedb_local.cache_clean_period
-    uac_registrant.timer_interval tm.reparse_on_dns_failover proto_*.*_max_msg_chunks
+    tm.reparse_on_dns_failover proto_*.*_max_msg_chunks
     dialog.db_fetch_rows db_*.auto_reconnect tls_threads_mode db_max_async_connections exit_timeout
-    async.workers dispatcher.ds_timer_mode uac.reg_timer_interval dispatcher.ds_hash_*
+    async.workers dispatcher.ds_timer_mode dispatcher.ds_hash_*
     auto_scaling_cycle rest_client.max_async_transfers rest_client.connect_poll_interval
     http_client.keep_connections dialog.wait_ack auth.force_stateless_reply tls.tls_force_run
     tls.ssl_*_buffers tls.session_cache auth.nc_array_* auth.nid_pool_no auth.otn_in_flight_*
@@ -344,6 +346,7 @@ sipherd has its own rules for this | missing comfort
     auth.nonce_auth_max_drift auth.nonce_count tls.connection_timeout *.*_handshake_timeout
     tls.send_close_notify tcp_reuse_port tcp_accept_aliases siputils.options_* options.*
     nat_traversal.keepalive_method nat_traversal.keepalive_state_file
+    uac_registrant.timer_interval uac.reg_timer_interval
 `received` in an old Path is ignored, so phones behind NAT must register again | missing comfort
     path.use_received
 sipherd caches the table: run `sipherd ctl domain_reload` after a change | missing comfort
@@ -361,8 +364,6 @@ compare with the options in [tls] | missing safety
     websocket.so
 set username and password on the gateway | missing calls
     uac_auth.credential uac.credential
-sipherd forwards a 503 from downstream as 500 (RFC 3261 §16.7) | missing calls
-    disable_503_translation tm.remap_503_500
 sipherd always treats the domains in the table domain as its own | missing calls
     domain.register_myself
 configure [cluster] | missing calls
