@@ -164,7 +164,9 @@ def _play_group(cases: list[Case], directory: Path) -> Results:
         past: set[bytes] = set()
         for number, case in enumerate(cases):
             network.ask(f"c{number}")
-            network.idle_timeout_s = 0.15 if "tcp" in f"{case}".lower() else 0.0  # other processes
+            # TCP and further listeners have their own processes, which `ask` does not reach.
+            has_other_processes = re.search("tcp|listen=|socket=", f"{case}".lower())
+            network.idle_timeout_s = 0.15 if has_other_processes else 0.0
             player = ScenarioPlayer(network, DOMAIN, call_label(case))
             player.earlier_scenario_call_ids = past
             results[case.name] = [player.play(each) for each in case.scenarios]
