@@ -81,7 +81,7 @@ class Sdp:
         """Remove all other codecs. DTMF events and comfort noise stay.
 
         Args:
-            names: The codec names, in any case.
+            names: The codec names, in any case. "G729" includes spellings such as "G729a".
             media: The type of the streams to filter.
 
         Returns:
@@ -99,7 +99,7 @@ class Sdp:
         """Remove codecs from all streams, together with their rtpmap, fmtp and rtcp-fb lines.
 
         Args:
-            names: The codec names, in any case.
+            names: The codec names, in any case. "G729" includes spellings such as "G729a".
 
         Returns:
             False if a stream would be left without a codec; the SDP is then unchanged.
@@ -138,4 +138,6 @@ class Sdp:
 def _normalize_codec_names(names: tuple[str, ...]) -> frozenset[str]:
     if not all(isinstance(name, str) for name in names):
         raise TypeError('pass each codec name as its own str argument, as in ("PCMA", "PCMU")')
-    return frozenset(name.upper() for name in names)
+    codecs = frozenset(name.upper() for name in names)
+    # The annexes share one payload format (RFC 3551 §4.5.6), but some phones name them in rtpmap.
+    return codecs | {"G729A", "G729B", "G729AB"} if "G729" in codecs else codecs
