@@ -217,6 +217,8 @@ def _convert(
     _report_unconverted_lines(parsed, report)
     remarks = [NOTE_PRELOADED_ROUTE] if policy_builder.rejects_preloaded_route else []
     remarks += [NOTE_SQL_LIMITS] * (".sql_query(" in policy)
+    if settings.is_kamailio and settings.get_setting("dialog", "cdr_tables"):
+        remarks.append(NOTE_ACC_LACKS_DURATION)
     remarks += [NOTE_NO_LISTEN_ADDRESS] * (not settings.listeners)
     remarks += add_required_settings(settings, policy, translator.constants)
     sends_bye = SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT in translator.constants
@@ -253,6 +255,10 @@ NOTE_MAXIMUM_CALL_DURATION: Final = (
     " The original left it up."
 )
 
+NOTE_ACC_LACKS_DURATION: Final = (
+    "Changed: the table acc gets no row for the BYE. Add an integer column `duration` with"
+    " default 0, or call durations are only in the CDR file."
+)
 NOTE_SQL_LIMITS: Final = (
     "Changed: an SQL query that takes over 2 to 3 s or has over 200 rows fails, and its request"
     " gets 500. Check that the script's queries stay within these limits."

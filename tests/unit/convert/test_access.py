@@ -202,3 +202,31 @@ def test_http_error_that_an_old_opensips_rejects_is_reported(
     line = f"if (!{lookup}) exit;" if is_tested else f"{lookup};"
     files = convert_text(tmp_path, f"{head}\nroute {{ {line} t_relay(); }}")
     assert ("400 or more" in files.output_text_by_file_name["convert.txt"]) == is_reported
+
+
+def test_kamailios_drouting_reads_a_telephone_number_as_a_tel_uri(tmp_path):
+    gateways = {"carriers": {"members": {"a": {"uri": "sip:192.0.2.7"}}, "keep_uri": True}}
+    text = 'request_route { do_routing("0"); t_relay(); }'
+    kit = converted_kit(tmp_path, text, gateways=gateways, routes={"49": ["a"]})
+    assert call(kit, "sip:4930;npdi@127.0.0.1;user=phone").endswith(" sip:4930@192.0.2.7;npdi")
+
+
+def test_failed_lookup_keeps_the_next_route(tmp_path):
+    kit = converted_kit(tmp_path, ROUTE.format('loose_route(); lookup("location"); t_relay();'))
+    sent = call(kit, "sip:1@192.0.2.7", headers={"Route": "<sip:192.0.2.8;lr>"})
+    assert sent == "192.0.2.8:5060 INVITE sip:1@192.0.2.7"
+
+
+def test_uri_in_from_does_not_pass_opensips_is_myself(tmp_path):
+    text = ROUTE.format('if (!is_myself("$fu")) { send_reply(403); exit; } t_relay();')
+    assert "403" in call(converted_kit(tmp_path, text), "sip:1@192.0.2.7", caller="sip:a@127.0.0.1")
+
+
+def test_blank_in_a_user_part_and_line_break_after_a_reason_do_not_give_500(tmp_path):
+    text = r"""request_route { if ($rU == "1") { sl_send_reply(405, "No\n"); exit; }
+        $fU = "Front Desk"; $rU = "a b"; t_relay(); }"""
+    kit = converted_kit(tmp_path, text)
+    assert call(kit, "sip:1@192.0.2.7").endswith("405 No")
+    sent = kit.request("INVITE", "sip:2@192.0.2.7")[-1]
+    assert sent.line == "INVITE sip:a%20b@192.0.2.7"
+    assert b"sip:Front%20Desk@" in sent.data

@@ -68,6 +68,12 @@ def convert(directory, head, main):
         (KAMAILIO, f"if (!{PASSWORD}) {CHALLENGE}", "407, but authorize() with 401", True),
         (KAMAILIO, f"{REGISTER_ONLY} if (!{PASSWORD}) {CHALLENGE}", "but authorize()", False),
         ("", f"{ACCOUNT} if (has_totag()) {CDR_FIELD} else {CDR_FIELD}", "one CDR", True),
+        (
+            "",
+            f'if (has_totag()) {{ do_accounting("log", "cdr"); {CDR_FIELD} }} else {CDR_FIELD}',
+            "one CDR",
+            True,
+        ),
         ("", f"{ACCOUNT} if (has_totag()) {CDR_FIELD}", "one CDR", False),
         ("", f"{ACCOUNT} if (!has_totag()) {CDR_FIELD}", "one CDR", False),
         (KAMAILIO, "$dlg_var(sdp) = $rb;", "4,096 bytes", True),
@@ -120,3 +126,15 @@ def test_line_that_one_kind_of_route_reaches_is_not_listed_as_unreachable(tmp_pa
     shared += "else {\nstrip(2);\n}\n}\nbranch_route[b] { route(A); }\n"
     made = convert(tmp_path, shared, 'route(A); if (is_method("INVITE")) t_on_branch("b");')
     assert "no request gets here" not in made.output_text_by_file_name["convert.txt"]
+
+
+def test_report_says_that_kamailios_acc_table_needs_a_duration_column(tmp_path):
+    head = f'{KAMAILIO}loadmodule "acc.so"\nmodparam("acc", "db_flag", 1)\n'
+    assert "`duration`" in " ".join(convert(tmp_path, head, "setflag(1);").general_notes)
+
+
+@pytest.mark.parametrize("line", ['#!subst "/DB_PASSWORD_RW/s3cr3t/g"', "#!define DBPASS s3cr3t"])
+def test_report_hides_a_password_in_a_preprocessor_line(tmp_path, line):
+    report = convert(tmp_path, f"{KAMAILIO}{line}\n", "").output_text_by_file_name["convert.txt"]
+    assert line[:14] in report
+    assert "s3cr3t" not in report

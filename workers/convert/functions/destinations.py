@@ -84,6 +84,15 @@ def _emit_uri_change(scope: TranslationScope, text: str) -> PythonExpression:
     return TRUE_LITERAL
 
 
+def _build_uri_assignment(uri: str) -> str:
+    """Return the statement that assigns the Python expression `uri` to the Request-URI."""
+    # A computed part may bring a second transport parameter, which sipherd would reject.
+    may_have_two = (
+        "transport=" in uri.lower() and str_literal_value(PythonExpression(uri, STR_TYPE)) is None
+    )
+    return f"request.uri = {f'with_last_transport(str({uri}))' if may_have_two else uri}"
+
+
 def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
     if variable.variable_class == "rU":
         if int_literal_value(code) is not None:
@@ -96,7 +105,9 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
     else:
         uri = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
         uri += " or request.uri" * (code.kind in NULLABLE_TYPES)  # null leaves the URI as it is
-        _emit_uri_change(scope, f"request.uri = {uri}")
+        if re.match(r"str\(request\.uri\) \+ .@", uri):
+            scope.add_report_note("build the URI in a variable: an incomplete one may give 500")
+        _emit_uri_change(scope, _build_uri_assignment(uri))
 
 
 def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
@@ -161,7 +172,7 @@ def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpres
             scope, call, "use re.subn() on request.uri to see whether it matches"
         )
     text = f"{new.as_parenthesized_operand(OR_PRECEDENCE)} or {old.text}"
-    change = f"change_user(request, {text})" if is_user else f"request.uri = {text}"
+    change = f"change_user(request, {text})" if is_user else _build_uri_assignment(text)
     return _emit_uri_change(scope, change)
 
 
@@ -227,10 +238,11 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     )
     is_filtered = scope.is_modparam_enabled("registrar.method_filtering") or "m" in flags
     is_single = scope.modparam("registrar.append_branches") == "0" or "b" in flags
-    _emit_clear_loose_route_next_hop(scope)
+    is_loose_routed = _report_removal_of_routes(scope)
     scope.return_code = PythonExpression("-1", INT_TYPE) if uri else LOOKUP_FAILURE_RETURN_CODE
     scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MULTIPLE_BRANCHES)
     options = ", limit=1" * is_single + ", any_method=True" * (not is_filtered)
+    options += ", removes_routes=True" * is_loose_routed
     return PythonExpression(f"lookup(request{uri}{options})", BOOL_TYPE)
 
 
@@ -296,7 +308,9 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     keeps_gateway = scope.may_have_request_fact(Fact.GATEWAY_IN_REQUEST_URI)
     removed: list[str] = [] if keeps_gateway else [Fact.GATEWAY_SELECTED]
     if code.kind == NONE_TYPE or str_literal_value(code) == "":
-        _emit_clear_loose_route_next_hop(scope)
+        if _report_removal_of_routes(scope):
+            scope.emit_line("request.remove_routes()")
+            scope.add_request_facts(Fact.MESSAGE_EDITED, removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
         if scope.may_have_request_fact(Fact.NEXT_HOP_SET):
             scope.emit_line('request.values["destination"] = None')
             scope.add_request_facts(removed=removed)
@@ -312,15 +326,14 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=removed)
 
 
-def _emit_clear_loose_route_next_hop(scope: TranslationScope) -> None:
-    """Remove the Route headers if `loose_route()` may have made one of them the next hop."""
-    if (
-        scope.may_have_request_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
-        and scope.routing_phase != ROUTING_PHASE_REPLY
-    ):
-        scope.emit_line("request.remove_routes()")
+def _report_removal_of_routes(scope: TranslationScope) -> bool:
+    """Return True, and report it, if replacing the next hop means removing the Route headers,
+    because `loose_route()` may have made one of them the next hop.
+    """
+    is_request = scope.routing_phase != ROUTING_PHASE_REPLY
+    if is_removed := is_request and scope.may_have_request_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE):
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
-        scope.add_request_facts(Fact.MESSAGE_EDITED, removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
+    return is_removed
 
 
 def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:

@@ -84,6 +84,7 @@ _HAS_DIALOG_EXPRESSION: Final = PythonExpression(
     "request.dialog is not None", BOOL_TYPE, COMPARISON_PRECEDENCE
 )
 _STATE_ACCOUNTING_ENABLED: Final = "the script accounts for the request"
+_SCRIPT_STARTS_CDRS: Final = "do_accounting() has the flag cdr for an initial INVITE"
 _STATE_DIALOG_WITHOUT_BYE: Final = "create_dialog() has run, but not with the flag B"
 _SCRIPT_RELAYS_WITHOUT_BYE: Final = "a call may be relayed without BYEs at its timeout"
 _STATE_AFTER_DLG_MANAGE: Final = "dlg_manage() has created the dialog"
@@ -105,6 +106,10 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
     ):  # a further Route entry replaces the next hop
         scope.emit_guarded(
             PythonExpression("request.has_route", BOOL_TYPE), 'request.values["destination"] = None'
+        )
+    if scope.may_have_request_fact(Fact.ROUTE_HEADERS_REMOVED):
+        scope.add_report_note(
+            "the original follows a Route even after remove_hf(); sipherd does not"
         )
     scope.add_request_facts(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
     if scope.flow_state.in_dialog:
@@ -483,6 +488,8 @@ def _convert_dialog_profile_function(scope: TranslationScope, call: Call) -> Pyt
 def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `do_accounting("db", "cdr")` into the settings for CDRs."""
     scope.constants["[dialog] cdr_file"] = '"calls.jsonl"'
+    if "cdr" in argument_text(scope, call, 1) and scope.flow_state.is_reachable_by_initial_invite:
+        set_script_wide_flag(scope, _SCRIPT_STARTS_CDRS)
     if "db" in argument_text(scope, call):
         scope.constants["[dialog] cdr_tables"] = "true"
     scope.report.record_verdict(
@@ -516,15 +523,14 @@ def _assign_cdr_field(
     emit_variable_assignment(scope, target, as_str(code))
     if scope.flow_state.is_reachable_by_initial_invite:
         set_script_wide_flag(scope, f"the INVITE sets the CDR field {name}")
-    has_cdr_flag = ["cdr" in call.argument(1) for call in scope.script.calls("do_accounting")]
-    if scope.flow_state.in_dialog is False or any(has_cdr_flag):
+    if scope.flow_state.in_dialog is False or scope.is_variable_assigned(_SCRIPT_STARTS_CDRS):
         return
     if scope.is_variable_assigned(f"the INVITE sets the CDR field {name}"):
         is_unset = f"{translate_variable(scope, target).text} is None"
         test = PythonExpression(is_unset, BOOL_TYPE, COMPARISON_PRECEDENCE)
         test = logical_or(build_out_of_dialog_condition(scope), test)
         scope.emitted_nodes[start:] = [IfNode(test, scope.emitted_nodes[start:], [])]
-        if scope.flow_state.in_dialog and has_cdr_flag:
+        if scope.flow_state.in_dialog and scope.script.calls("do_accounting"):
             text = f"a call has one CDR, which keeps the INVITE's {name}"
             scope.add_report_note(text, SEVERITY_RECORD_KEEPING)
 

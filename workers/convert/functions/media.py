@@ -318,7 +318,7 @@ def emit_anchor_media_for_late_offer(scope: TranslationScope) -> None:
     ):
         has_no_offer = negate_expression(PythonExpression("request.sdp", BOOL_TYPE))
         test = logical_and(build_initial_invite_condition(scope), has_no_offer)
-        scope.emit_guarded(test, "request.anchor_media()")
+        scope.emit_guarded(test, "request.anchor_media(**media_options(request))")
 
 
 def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -256,7 +256,9 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
             scope.emit_guarded(PythonExpression("request.has_route", BOOL_TYPE), keep)
             scope.add_request_facts(Fact.NEXT_HOP_SET)
         scope.emit_line("request.remove_routes()")
-        scope.add_request_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
+        scope.add_request_facts(
+            Fact.ROUTE_HEADERS_REMOVED, removed=[Fact.PRELOADED_ROUTE_UNCHECKED]
+        )
         return PythonExpression(
             '"Route" in request.received.headers', BOOL_TYPE, COMPARISON_PRECEDENCE
         )

@@ -52,6 +52,7 @@ class Fact(StrEnum):
     GATEWAY_IN_REQUEST_URI = "the original has put the selected gateway into the Request-URI"
     NAT_CONTACT_FIXED = "the original has put the source address into the Contact"
     PRELOADED_ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
+    ROUTE_HEADERS_REMOVED = "remove_hf() has removed the Route headers"
     OWN_ROUTE_UNCHECKED = "the ACK may lack this server's Route"
     MESSAGE_EDITED = "the script has changed a header, the body or the send socket"
     NOT_RECORD_ROUTED = "the script has neither record-routed the request nor hidden its topology"

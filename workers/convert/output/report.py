@@ -126,10 +126,11 @@ def summarize_verdicts(line_reports: list[SourceLineVerdict], has_general_proble
     return "The conversion is complete: no line needs a decision"
 
 
-# A password in a URL, or the value of a parameter that holds one.
+# A password in a URL, or the value of a parameter or preprocessor name that holds one.
 _PASSWORD_PATTERN: Final = re.compile(
     r"((?::[\w.-]+|//[\w.-]*):)[^\s\"',)]+(?=@)"
     r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
+    r"|(?i:(!(?:subst\w*|\w*define)\s+\W*\w*(?:pass|pwd|secret)\w*[^\w\n]))[^\n]+"
 )
 _MARKDOWN_LINK_PATTERN: Final = re.compile(r"\[([^\[\]]+)\]\(([^()]+)\)")
 _MAX_LINES_LISTED_PER_DIFFERENCE: Final = 8
@@ -194,4 +195,4 @@ def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: 
         if entry.verdict == VERDICT_CONVERTED:
             upto = f"-{source_lines[-1].number}" if source_lines else ""
             out.append(f"  {first_line.location}{upto}  {entry.explanation}")
-    return _PASSWORD_PATTERN.sub(r"\1\2***", "\n".join([*out, ""]))
+    return _PASSWORD_PATTERN.sub(r"\1\2\3***", "\n".join([*out, ""]))

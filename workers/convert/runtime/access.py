@@ -17,11 +17,12 @@ if TYPE_CHECKING:
     IS_KAMAILIO = True
 
 
-def is_myself(request: sipherd.Request, text: str) -> bool:
+def is_myself(request: sipherd.Request, text: str, accepts_uri: bool = True) -> bool:
     """Implement `is_myself()`: return True if a URI or host name refers to this server."""
     try:
-        uri = text if re.match("sips?:", text, re.I) else f"sip:{text}"
-        return request.is_local_host(text) or request.is_local(uri)
+        if re.match("sips?:", text, re.I):
+            return accepts_uri and request.is_local(text)
+        return request.is_local_host(text) or request.is_local(f"sip:{text}")
     except ValueError:
         return False
 

@@ -154,7 +154,8 @@ def registered_contact(request: sipherd.Request, target: Any) -> Any:
     if getattr(target, "aor", None):
         return target
     is_cleared = not IS_KAMAILIO and request.values.get("failure") is not None
-    return None if is_cleared else request.values.get("contact")
+    contact = request.values.get("contact")  # in a branch route, this may be any target
+    return contact if contact and contact.aor and not is_cleared else None
 
 
 def has_stored_flag(request: sipherd.Request, name: str, target: Any = None) -> bool:

@@ -50,13 +50,16 @@ def lookup(
     uri: str | None = None,
     limit: int | None = None,
     any_method: bool = False,
+    removes_routes: bool = False,
 ) -> bool:
     """Implement `lookup()`: set the Request-URI to the first contact, and add the others as
-    branches.
+    branches. With `removes_routes`, a contact replaces the next hop from `loose_route()`.
     """
     contacts = find_contacts(request, uri, any_method)
     if not contacts:
         return False
+    if removes_routes:
+        request.remove_routes()
     first = contacts[0]
     if not (IS_KAMAILIO or has_received(first) or first.path) and request.values.get("destination"):
         first.next_hop = current_target(request).next_hop  # OpenSIPS keeps $du
@@ -113,6 +116,11 @@ def append_uri_params(uri: str, source: sipherd.Uri) -> str:
         uri = re.sub(rf"(?i);transport=(?!{re.escape(transport)}(?:;|$))[^;]*", "", uri)
     params = (uri_part(str(source), "params") or "").split(";")
     return ";".join([uri, *(each for each in params if not re.match("(?i)maddr=|$", each))])
+
+
+def with_last_transport(uri: str) -> str:
+    """Return `uri` with only its last `transport` parameter, which the original server uses."""
+    return re.sub(r"(?i);transport=[^;?@]*(?=[^?@]*;transport=)", "", uri)
 
 
 def remove_uri_param(uri: sipherd.Uri, name: str) -> sipherd.Uri:
@@ -477,6 +485,9 @@ def use_next_gateway(request: sipherd.Request, keeps_params: bool = True) -> boo
     if not next_gateway(request, in_uri=True):
         return False
     gateway = request.values["gateway"]
+    if IS_KAMAILIO and keeps_params and dialled.user and dialled.params.get("user") == "phone":
+        number, semicolon, params = dialled.user.partition(";")  # read as a tel URI
+        dialled = sipherd.Uri(f"sip:{number}@gateway.invalid{semicolon}{params}")
     uri = gateway.uri.replace(user=gateway.prefix + dialled.user[gateway.strip :])
     dialled = remove_uri_param(dialled, "transport")  # the gateway's URI decides
     request.uri = append_uri_params(str(uri), dialled) if keeps_params else uri

@@ -197,7 +197,7 @@ routing.py | policy
     auth_db.password_column_2
 sipherd does the same | nothing
     dns_use_search_list=1 check_via=0 enable_sctp=0 disable_sctp=1 sip_warning=0 server_signature=0
-    usrloc.cluster_mode=none tcp_accept_no_cl=0 dns=0 rev_dns=0 mhomed=1 auto_bind_ipv6=0
+    usrloc.cluster_mode=none tcp_accept_no_cl=0 dns=0 rev_dns=0 auto_bind_ipv6=0
     disable_dns_failover=0 use_dns_failover=1 dns_try_naptr=1 dns_srv_lb=1 dns_srv_loadbalancing=1
     disable_503_translation=0 tcp_accept_aliases=0 disable_dns_blacklist=1 tm.failure_reply_mode=3
     tm.onreply_avp_mode=1 tm.auto_100trying=1 tm.noisy_ctimer=1 tm.auto_inv_100=1 tm.remap_503_500=1
@@ -257,6 +257,10 @@ concerns only the old server's control interface; see sipherd ctl and [control] 
     tm.unix_tx_timeout
 sipherd looks up no names for its addresses, except in /etc/hosts | nothing
     auto_aliases=0
+sipherd also sends from a listener that has an IP route to the destination | nothing
+    mhomed=1
+sipherd has no SCTP listeners | missing comfort
+    sctp.so
 sipherd finds a dialog by its Call-ID and tags | nothing
     dialog.dlg_match_mode
 sipherd has its own checks for malformed messages | nothing
@@ -385,7 +389,7 @@ exec fraud_detection geoip geoip2 gflags group htable http_async_client http_cli
 janssonrpcc json jwt keepalive kemix kex lcr load_balancer mangler math mathops maxfwd mid_registrar
 mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path pdt permissions phonenum pike
 pipelimit posops proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss pv ratelimit
-regex registrar rest_client rr rtimer rtjson rtp_relay rtpengine rtpproxy sanity sctp sdpops
+regex registrar rest_client rr rtimer rtjson rtp_relay rtpengine rtpproxy sanity sdpops
 secfilter secsipid signaling sip_i sipmsgops sipt siptrace siputils sl smsops speeddial sqlops sst
 statistics stun tcpops textops textopsx tls tls_openssl tls_wolfssl tm tmx topology_hiding tracer
 tsilo uac uac_auth uac_redirect uac_registrant uri uri_db userblacklist userblocklist usrloc utils
