@@ -24,7 +24,7 @@ class BenchmarkCase:
     title: str
     server_setup: str  # see `Deployment`
     server_setup_variant: str  # a variant of the set-up, or ""
-    load_generator_mode: str  # mode of the load generator, or of `run_stream_benchmark`
+    load_generator_mode: str  # mode of the load generator, or of `run_tcp_tls_benchmark`
     generator_options: GeneratorOptions
     max_cpu_ratio: float  # the highest acceptable ratio to Kamailio
     phone_count: int = PHONE_COUNT

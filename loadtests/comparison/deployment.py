@@ -36,7 +36,7 @@ from loadtests.nodes.servers import (
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX, replace_once
 from loadtests.phones.load_generator import run_load_generator
-from loadtests.phones.streaming import run_stream_benchmark
+from loadtests.phones.streaming import run_tcp_tls_benchmark
 from workers.storage.setup import create_tables
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
@@ -171,12 +171,12 @@ class Deployment:
             )
             return run_load_generator(node, case.load_generator_mode, *arguments, strict=False)
         try:
-            return run_stream_benchmark(node, case.load_generator_mode, seconds)
+            return run_tcp_tls_benchmark(node, case.load_generator_mode, seconds)
         except TimeoutError:
             if isinstance(node, Sipherd):
                 raise
             # Kamailio may lose a message
-            return run_stream_benchmark(node, case.load_generator_mode, seconds)
+            return run_tcp_tls_benchmark(node, case.load_generator_mode, seconds)
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that all processes of all nodes have used so far."""

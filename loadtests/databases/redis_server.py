@@ -14,7 +14,7 @@ from loadtests.databases.database_proxy import RawTcpProxy
 from loadtests.databases.server_process import DatabaseServerProcess
 from loadtests.databases.sql_server import PASSWORD
 from loadtests.machine.ports import free_port
-from proxy.registrar.binding import Binding, decode
+from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from workers.storage.documents import decode_location_document
 
@@ -107,5 +107,5 @@ class RedisServer(DatabaseServerProcess):
         with self.open_admin_client() as client:
             for key in client.scan_iter(LOCATION_KEY_PREFIX + b"*"):
                 record = decode_location_document(client.get(key) or b"")
-                for binding in decode(record) if record is not None else ():
+                for binding in decode_bindings(record) if record is not None else ():
                     yield key.removeprefix(LOCATION_KEY_PREFIX).partition(b"@")[0].decode(), binding

@@ -17,7 +17,7 @@ from loadtests.nodes.api_client import ApiClient
 from loadtests.nodes.servers import wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 
 POLICY: Final = """
 async def on_request(request):
@@ -210,13 +210,13 @@ class ProvisioningEffectsCheck:
         caller = self.phones["caller"]
         caller.server = node
         invite, outcome = caller.build_invite(number), ""
-        call_id = Packet(invite.encode()).get("call-id")
+        call_id = ReceivedSipMessage(invite.encode()).get("call-id")
         caller.send(invite)
         by_socket = {phone.sock: phone for phone in self.phones.values()}
         while readable := select.select([*by_socket], [], [], WAIT_TIMEOUT_S)[0]:
             phone = by_socket[readable[0]]
             data, sender = phone.sock.recvfrom(65_535)
-            message = Packet(data)
+            message = ReceivedSipMessage(data)
             if message.get("call-id") != call_id:
                 continue
             if data.startswith(b"INVITE sip:"):

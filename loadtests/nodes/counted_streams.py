@@ -28,14 +28,14 @@ from loadtests.nodes.counted_worker import (
 )
 from loadtests.phones.streaming import (
     BENCHMARK_OPERATION_BY_NAME,
-    StreamPhone,
+    TcpTlsPhone,
     insecure_tls_context,
     register_all_phones,
 )
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
 from proxy.core.local_names import ServerIdentity
 from proxy.shm.flows import FlowTable, FlowTables
-from proxy.streams.admission import ConnectionAdmission, StreamLimits
+from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import TlsContexts
 from workers.settings.streams import StreamSettings, TlsSettings
@@ -102,7 +102,7 @@ class TcpTlsBenchmark(WorkerBenchmark):
 
     def _create_tcp_tls_event_loop(
         self, directory: Path, flows: FlowTable
-    ) -> event_loop.StreamLoop:
+    ) -> event_loop.ConnectionEventLoop:
         counters, certificates = self.worker_event_loop.worker.counters, None
         if self.transport == TLS:
             generate_certificate(directory)
@@ -118,7 +118,7 @@ class TcpTlsBenchmark(WorkerBenchmark):
             tables=tables, process_table_row=0, inbox_eventfds=[self.worker_event_loop.wake_fd]
         )
         null_log: Any = SimpleNamespace(debug=lambda *_, **__: None)
-        limits = StreamLimits(
+        limits = ConnectionLimits(
             _UNREACHABLY_HIGH_CAPACITY,
             _UNREACHABLY_HIGH_CAPACITY,
             _UNREACHABLY_HIGH_CAPACITY,
@@ -128,7 +128,7 @@ class TcpTlsBenchmark(WorkerBenchmark):
             600.0,
             213.0,
         )
-        return event_loop.StreamLoop(
+        return event_loop.ConnectionEventLoop(
             flows,
             self.mailbox,
             WorkerDispatcher(process_context),
@@ -159,11 +159,11 @@ class TcpTlsBenchmark(WorkerBenchmark):
             ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
         )
 
-    def connect_new_phone(self) -> StreamPhone:
+    def connect_new_phone(self) -> TcpTlsPhone:
         """Return a new connected phone."""
         benchmark = self
 
-        class DrivenPhone(StreamPhone):
+        class DrivenPhone(TcpTlsPhone):
             def connect(self) -> None:
                 tcp_socket = socket.create_connection(("127.0.0.1", self.port))
                 tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -24,7 +24,7 @@ from workers.settings.policy_script import RoutingScript, load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import WakerOfChangeRingReaders
+from workers.system.wakeups import ChangeReaderWaker
 from workers.testing import policy_kit
 from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
 from workers.udp import event_loop, loop_io
@@ -169,7 +169,7 @@ class WorkerBenchmark:
         shards = ShardTable.create(None, 1)
         dispatch = CallDispatcher(0, shards, [inbox], [wake_fd], worker.worker.counters)
         sockets = [DatagramSocket(self.server_socket.fileno(), 0)]
-        readers = WakerOfChangeRingReaders(ring, [])
+        readers = ChangeReaderWaker(ring, [])
         loop = event_loop.WorkerEventLoop(
             worker.core,
             sockets,

@@ -20,7 +20,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.warm_start import ForkServerClient, PreloadedSipherd
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone
-from loadtests.phones.wire import Dialog, Packet, build_request
+from loadtests.phones.wire import Dialog, ReceivedSipMessage, build_request
 from proxy.errors import SipherdError
 from proxy.shm.repair import check_table_file
 from workers.control.client import send_command
@@ -53,9 +53,11 @@ class _PhonePair:
         self.caller.sock.close()
         self.callee.sock.close()
 
-    def send_request(self, text: str, timeout_s: float = RESPONSE_TIMEOUT_S) -> Packet | None:
+    def send_request(
+        self, text: str, timeout_s: float = RESPONSE_TIMEOUT_S
+    ) -> ReceivedSipMessage | None:
         """Retransmit a request until its final response arrives; return None on timeout."""
-        request = Packet(text.encode())
+        request = ReceivedSipMessage(text.encode())
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             self.caller.send(text)
@@ -66,16 +68,18 @@ class _PhonePair:
                         return packet
         return None
 
-    def _receive_for_caller(self, wait_s: float) -> list[Packet]:
+    def _receive_for_caller(self, wait_s: float) -> list[ReceivedSipMessage]:
         """Wait up to `wait_s` and return the messages that the caller has received. Requests that
         reach the callee meanwhile get a response at once.
         """
         ready = select.select([self.caller.sock, self.callee.sock], [], [], wait_s)[0]
         if self.callee.sock in ready:
-            self._respond_as_callee(Packet(self.callee.sock.recv(65_536)))
-        return [Packet(self.caller.sock.recv(65_536))] if self.caller.sock in ready else []
+            self._respond_as_callee(ReceivedSipMessage(self.callee.sock.recv(65_536)))
+        return (
+            [ReceivedSipMessage(self.caller.sock.recv(65_536))] if self.caller.sock in ready else []
+        )
 
-    def _respond_as_callee(self, packet: Packet) -> None:
+    def _respond_as_callee(self, packet: ReceivedSipMessage) -> None:
         if packet.status or packet.method == "ACK":
             return
         if packet.method == "INVITE":

@@ -20,7 +20,7 @@ from loadtests.phones.wire import (
     T2,
     TRANSACTION_TIMEOUT_S,
     Dialog,
-    Packet,
+    ReceivedSipMessage,
     RetransmissionTimers,
     SharedPhoneSocket,
     UacTransaction,
@@ -53,7 +53,7 @@ class TrafficCounters:
 
 
 def respond_in_dialog(
-    phone_socket: SharedPhoneSocket, packet: Packet, is_call_active: bool
+    phone_socket: SharedPhoneSocket, packet: ReceivedSipMessage, is_call_active: bool
 ) -> None:
     """Respond to a request with 200 if its call is up, otherwise with 481."""
     if not packet.status and packet.method != "ACK":
@@ -138,7 +138,7 @@ class Registrant:
         expires: int,
         timeout_s: float = TRANSACTION_TIMEOUT_S,
         destination: tuple[str, int] | None = None,
-    ) -> Packet | None:
+    ) -> ReceivedSipMessage | None:
         """Send a REGISTER, again with credentials if challenged; return the final response."""
         address, uri = f"<sip:{self.user}@{self.domain}>", f"sip:{self.domain}"
         for is_last in (False, True):
@@ -161,7 +161,7 @@ class Registrant:
 class IncomingCall:
     """The callee's state of one call."""
 
-    def __init__(self, invite: Packet) -> None:
+    def __init__(self, invite: ReceivedSipMessage) -> None:
         self.invite, self.id = invite, invite.get("call-id")
         self.scenario_name = self.id.partition("-")[0]
         self.last_response = ""  # response to resend for a retransmitted INVITE
@@ -186,7 +186,7 @@ class Callee:
         self.tasks: set[asyncio.Task[None]] = set()
         phone_socket.default_handler = self.handle
 
-    def handle(self, packet: Packet) -> None:
+    def handle(self, packet: ReceivedSipMessage) -> None:
         """Handle a message that belongs to none of this phone's client transactions: a request, or
         a retransmitted response.
         """
@@ -205,7 +205,7 @@ class Callee:
         elif packet.method == "CANCEL" and call.is_ringing:
             self._spawn_task(self.send_final_response(call, "487 Request Terminated"))
 
-    def on_invite(self, packet: Packet, call: IncomingCall | None) -> None:
+    def on_invite(self, packet: ReceivedSipMessage, call: IncomingCall | None) -> None:
         """Handle an initial INVITE: a new call, a retransmission or a merged request."""
         if call is None:
             call = self.calls[packet.get("call-id")] = IncomingCall(packet)
@@ -324,7 +324,7 @@ class OutgoingCall:
             ),
         )
 
-    def handle(self, packet: Packet) -> None:
+    def handle(self, packet: ReceivedSipMessage) -> None:
         """Handle a request from the remote party or a retransmitted response."""
         respond_in_dialog(self.phone_socket, packet, not self.has_ended)
         if packet.method == "BYE" and not packet.status:
@@ -363,7 +363,7 @@ class OutgoingCall:
 
     async def next_response(
         self, min_status: int = 200, timeout_s: float = 2 * TRANSACTION_TIMEOUT_S
-    ) -> Packet | None:
+    ) -> ReceivedSipMessage | None:
         """Return the next response with status >= `min_status`, authenticating if challenged."""
         response = await self.transaction.next_response(min_status, timeout_s)
         if (
@@ -414,7 +414,7 @@ class OutgoingCall:
             self.counters.busy_call_count += self.scenario_name == "busy"
             self.counters.cancelled_call_count += self.scenario_name != "busy"
 
-    def ack_failure(self, final: Packet) -> None:
+    def ack_failure(self, final: ReceivedSipMessage) -> None:
         """Send the hop-by-hop ACK for a failure response."""
         self.ack_text = build_cancel_or_failure_ack(
             self.phone_socket, "ACK", self.transaction.request_text, final.get("to")
@@ -461,14 +461,14 @@ class OutgoingCall:
         """Sleep for as long as the simulated parties talk, before the call is hung up."""
         await asyncio.sleep(self.rng.uniform(0.0, 0.4))
 
-    def acknowledge(self, answer: Packet) -> None:
+    def acknowledge(self, answer: ReceivedSipMessage) -> None:
         """ACK a 2xx along the recorded route."""
         self.dialog.confirm(answer)
         self.ack_text = self.dialog.build_in_dialog_request(self.phone_socket, "ACK")
         self.phone_socket.send(self.ack_text)
         self.is_in_setup = False
 
-    async def ack_talk_and_hang_up(self, final: Packet) -> None:
+    async def ack_talk_and_hang_up(self, final: ReceivedSipMessage) -> None:
         """ACK the 2xx, stay in the call briefly, and send BYE."""
         self.acknowledge(final)
         await self.wait_for_talk_time()

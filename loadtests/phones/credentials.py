@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 
 _HASH_FUNCTION_BY_ALGORITHM = {"MD5": hashlib.md5, "SHA-256": hashlib.sha256}
 _DIGEST_PARAM_PATTERN = re.compile(r'(\w+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
@@ -20,7 +20,7 @@ class Credentials:
         self.nonce_count = 0
         self.header_name = "Authorization"
 
-    def store_challenge(self, response: Packet, challenge_index: int = 0) -> bool:
+    def store_challenge(self, response: ReceivedSipMessage, challenge_index: int = 0) -> bool:
         """Store the digest challenge of a 401 or 407; return False if it has no supported one. If
         it has several, `challenge_index` selects which.
         """

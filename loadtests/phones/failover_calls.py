@@ -7,7 +7,7 @@ import random
 from typing import ClassVar
 
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, TrafficCounters
-from loadtests.phones.wire import Packet, SharedPhoneSocket
+from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 
 CALL_KINDS_RINGING_AT_FAILOVER = ("answered", "repeated", "unheard", "cancelled")
 CALL_KINDS_ENDING_AT_FAILOVER = ("ended", "hanging", "operator")
@@ -51,7 +51,7 @@ class _CseqChecker:
         self.last_cseqs: dict[str, int] = {}
         self.seen_requests: set[tuple[str, str]] = set()
 
-    def check_order(self, packet: Packet, counters: TrafficCounters) -> bool:
+    def check_order(self, packet: ReceivedSipMessage, counters: TrafficCounters) -> bool:
         """Return True if a request's CSeq is in order; otherwise record a failure."""
         if (packet.method, packet.branch) in self.seen_requests:
             return True  # retransmission from a node that has not seen the response yet
@@ -80,7 +80,7 @@ class FailoverCallee(Callee):
         self.failover_events = failover_events
         self.cseq_checker = _CseqChecker()
 
-    def handle(self, packet: Packet) -> None:
+    def handle(self, packet: ReceivedSipMessage) -> None:
         if packet.tag("to") and packet.method != "ACK":  # in-dialog request
             is_hanging = packet.get("call-id").startswith("hanging")
             if (
@@ -126,7 +126,7 @@ class FailoverCall(OutgoingCall):
         self.ready_for_failover = asyncio.Event()  # ringing or established: ready for the failover
         self.is_up = False
 
-    def handle(self, packet: Packet) -> None:
+    def handle(self, packet: ReceivedSipMessage) -> None:
         if (
             packet.status
             or packet.method == "ACK"
@@ -152,7 +152,7 @@ class FailoverCall(OutgoingCall):
                     return
         await self.await_final_response()
 
-    async def ack_talk_and_hang_up(self, final: Packet) -> None:
+    async def ack_talk_and_hang_up(self, final: ReceivedSipMessage) -> None:
         if self.scenario_name == "unacked":
             self.ready_for_failover.set()
             await self.failover_events.virtual_ip_moved.wait()

@@ -16,12 +16,12 @@ from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.phones import wire
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP
-from loadtests.phones.wire import RECEIVE_BUFFER_BYTES, T1, Dialog, Packet
+from loadtests.phones.wire import RECEIVE_BUFFER_BYTES, T1, Dialog, ReceivedSipMessage
 from proxy.streams.framing import SipStreamFramer
 
 MESSAGE_WAIT_TIMEOUT_S = 20.0
 REALM = "carrier"
-PacketCallback = Callable[[Packet], None]
+PacketCallback = Callable[[ReceivedSipMessage], None]
 SendFunction = Callable[[bytes], object]  # sends data back to a message's source
 
 
@@ -42,7 +42,7 @@ class SharedUdpTransport:
         self.send_function_for_last_source: SendFunction = lambda data: self.sock.sendto(
             data, server
         )
-        self.party_by_user: dict[str, Party] = {}
+        self.party_by_user: dict[str, AutoReplyUserAgent] = {}
         # messages being retransmitted
         self.pending_retransmissions: dict[tuple[str, ...], tuple[str, SendFunction]] = {}
         self.start()
@@ -89,7 +89,7 @@ class SharedUdpTransport:
 
     def dispatch(self, data: bytes, send_back: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
-        self.send_function_for_last_source, packet = send_back, Packet(data)
+        self.send_function_for_last_source, packet = send_back, ReceivedSipMessage(data)
         if party := self.party_by_user.get(_addressed_user(packet)) or self.party_by_user.get(""):
             party.on_message(packet)
 
@@ -149,7 +149,7 @@ class SharedStreamTransport(SharedUdpTransport):
             return connection.recv(65_535)
 
 
-def _addressed_user(message: Packet) -> str:
+def _addressed_user(message: ReceivedSipMessage) -> str:
     """Return the name of the simulated user to whom a received request or response must be
     delivered.
     """
@@ -158,7 +158,7 @@ def _addressed_user(message: Packet) -> str:
     return message.uri.removeprefix("sip:").partition("@")[0]
 
 
-def _has_valid_credentials(credentials: Credentials, request: Packet) -> bool:
+def _has_valid_credentials(credentials: Credentials, request: ReceivedSipMessage) -> bool:
     """Return True if a request has a valid digest response for the credentials."""
     authorization = request.get("Authorization") or request.get("Proxy-Authorization")
     params = dict(re.findall(r'(\w+)="([^"]*)"', authorization))
@@ -168,7 +168,7 @@ def _has_valid_credentials(credentials: Credentials, request: Packet) -> bool:
     return bool(expected) and all(f'{name}="{params.get(name)}"' in expected for name in names)
 
 
-class Party:
+class AutoReplyUserAgent:
     """A user agent that responds to every request with `auto_reply_status`.
 
     The default is 200; "" means no response. Without a user it acts as a carrier and accepts every
@@ -198,7 +198,7 @@ class Party:
             for host in (domain, shared_transport.address)
         )
         # requests and final responses, without retransmissions
-        self.received_messages: list[Packet] = []
+        self.received_messages: list[ReceivedSipMessage] = []
         self.message_arrival_condition = threading.Condition()
         self.before_response_callback: PacketCallback = lambda request: None
         self.after_response_callback: PacketCallback = lambda request: None
@@ -210,12 +210,12 @@ class Party:
         self.remote_target_by_call_id: dict[str, str] = {}  # current remote target by Call-ID
         shared_transport.party_by_user[user] = self
 
-    def transaction_key(self, message: Packet) -> tuple[str, ...]:
+    def transaction_key(self, message: ReceivedSipMessage) -> tuple[str, ...]:
         """Return a message's transaction key. An ACK has the key of its INVITE."""
         cseq = message.get("CSeq").replace("ACK", "INVITE")
         return self.user, message.get("Call-ID"), cseq, message.tag("From")
 
-    def on_message(self, message: Packet) -> None:
+    def on_message(self, message: ReceivedSipMessage) -> None:
         """Respond to a request, or record a response."""
         name = self.transaction_key(message)
         if (
@@ -249,7 +249,9 @@ class Party:
         if is_new:
             self.after_response_callback(message)
 
-    def _challenge_if_needed(self, request: Packet, transaction_key: tuple[str, ...]) -> bool:
+    def _challenge_if_needed(
+        self, request: ReceivedSipMessage, transaction_key: tuple[str, ...]
+    ) -> bool:
         """Send a digest challenge for an unauthenticated request.
 
         Return True if the message has been dealt with: it was challenged, or is the ACK for a
@@ -276,7 +278,7 @@ class Party:
         )
         return True
 
-    def _record_message(self, message: Packet) -> bool:
+    def _record_message(self, message: ReceivedSipMessage) -> bool:
         """Record a message and return True unless it is a retransmission."""
         with self.message_arrival_condition:
             is_new = all(packet.data != message.data for packet in self.received_messages)
@@ -286,8 +288,8 @@ class Party:
         return is_new
 
     def _wait_for_messages(
-        self, find_messages: Callable[[], list[Packet]], *args: str
-    ) -> list[Packet]:
+        self, find_messages: Callable[[], list[ReceivedSipMessage]], *args: str
+    ) -> list[ReceivedSipMessage]:
         """Wait until `find_messages` returns some messages, and return them."""
         with self.message_arrival_condition:
             assert self.message_arrival_condition.wait_for(
@@ -320,7 +322,7 @@ class Party:
             call = f"{self.user}-{self.cseq_number}-{self.address}", self.cseq_number
             body = self.sdp if method == "INVITE" else ""
             text = wire.build_request(self, method, uri, *call, *names, extra, body, via)
-        name = self.transaction_key(Packet(text.encode()))
+        name = self.transaction_key(ReceivedSipMessage(text.encode()))
         if method == "ACK":
             self.ack_by_transaction[name] = text
             self.shared_transport.send(text)
@@ -328,11 +330,11 @@ class Party:
             self.shared_transport.send_reliably(name, text)
         return text
 
-    def await_response(self, text: str) -> Packet:
+    def await_response(self, text: str) -> ReceivedSipMessage:
         """Wait for the final response to a request and return it. `text` is the request, as
         returned by `send_request`.
         """
-        cseq = Packet(text.encode()).get("CSeq")
+        cseq = ReceivedSipMessage(text.encode()).get("CSeq")
         return self._wait_for_messages(
             lambda: [
                 packet
@@ -342,14 +344,14 @@ class Party:
             text,
         )[0]
 
-    def received_requests(self, method: str, text: str = "") -> list[Packet]:
+    def received_requests(self, method: str, text: str = "") -> list[ReceivedSipMessage]:
         """Return the received requests of a method that contain `text`."""
         packets = [
             item for item in self.received_messages if not item.status and item.method == method
         ]
         return [item for item in packets if text in item.data.decode()]
 
-    def expect(self, method: str, text: str = "", after: int = 0) -> Packet:
+    def expect(self, method: str, text: str = "", after: int = 0) -> ReceivedSipMessage:
         """Wait until more than `after` requests with this method and containing `text` have been
         received, and return the latest.
         """
@@ -383,7 +385,7 @@ class Party:
         packets = [request for request in self.received_requests("INVITE") if not request.tag("To")]
         return Dialog.for_callee(packets[-1], f"t{self.user}")
 
-    def establish_call_with_party(self, callee: Party) -> tuple[Dialog, Dialog]:
+    def establish_call_with_party(self, callee: AutoReplyUserAgent) -> tuple[Dialog, Dialog]:
         """Call a registered party and return the caller's and the callee's dialog."""
         call = self.call(f"sip:{callee.user}@{callee.domain}")
         callee.expect("ACK")
@@ -419,7 +421,7 @@ class Party:
         response = self.await_response(self.send_request(method, call))
         assert response.status == 200, (self.user, method, response)
 
-    def wait_until_bridged(self, call: Dialog, remote_party: Party) -> None:
+    def wait_until_bridged(self, call: Dialog, remote_party: AutoReplyUserAgent) -> None:
         """Send INFO requests until one reaches `remote_party`, which shows that the server has
         finished bridging the two legs.
         """
@@ -435,7 +437,7 @@ class Party:
             remote_party.received_messages,
         )
 
-    def hang_up(self, call: Dialog, remote_party: Party) -> None:
+    def hang_up(self, call: Dialog, remote_party: AutoReplyUserAgent) -> None:
         """Send BYE and expect `remote_party` to receive it."""
         self.send_in_dialog(call, "BYE")
         remote_party.expect("BYE")

@@ -12,7 +12,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN, hostport
 from loadtests.phones import wire
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import Dialog, Packet
+from loadtests.phones.wire import Dialog, ReceivedSipMessage
 
 WAIT_TIMEOUT_S = 20.0  # generous, because the machine may be busy
 SAMPLE_AUDIO_SDP = wire.SAMPLE_AUDIO_SDP.replace("m=audio 9 RTP/AVP 0", "m=audio 23998 RTP/AVP 0 8")
@@ -66,7 +66,7 @@ class Phone:
         method: str = "",
         timeout: float = WAIT_TIMEOUT_S,
         skip: tuple[int, ...] = (100,),
-    ) -> Packet:
+    ) -> ReceivedSipMessage:
         """Return the next message and assert that it has this status and method.
 
         Provisional responses listed in `skip` are ignored. So are retransmissions of earlier
@@ -74,7 +74,7 @@ class Phone:
         """
         deadline = time.monotonic() + timeout
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
-            packet = Packet(data)
+            packet = ReceivedSipMessage(data)
             if packet.status and packet.status in skip and packet.status != status:
                 continue
             expected = (not method or packet.method == method) and packet.status == status
@@ -86,16 +86,16 @@ class Phone:
         raise AssertionError(f"{self.user} expected {status or ''} {method}, got nothing")
 
     def receive_matching(
-        self, predicate: Callable[[Packet], object], timeout: float = WAIT_TIMEOUT_S
-    ) -> Packet | None:
+        self, predicate: Callable[[ReceivedSipMessage], object], timeout: float = WAIT_TIMEOUT_S
+    ) -> ReceivedSipMessage | None:
         """Return the next message that matches `predicate`, skipping others; None on timeout."""
         deadline = time.monotonic() + timeout
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
-            if predicate(packet := Packet(data)):
+            if predicate(packet := ReceivedSipMessage(data)):
                 return packet
         return None
 
-    def receive_final_response(self, method: str = "") -> Packet:
+    def receive_final_response(self, method: str = "") -> ReceivedSipMessage:
         """Return the next final response of any status, skipping other messages."""
         packet = self.receive_matching(
             lambda packet: packet.status >= 200 and method in ("", packet.method)
@@ -103,7 +103,9 @@ class Phone:
         assert packet is not None, f"{self.user} expected a final response"
         return packet
 
-    def send_authenticated(self, method: str, user: str, credentials: Credentials) -> Packet:
+    def send_authenticated(
+        self, method: str, user: str, credentials: Credentials
+    ) -> ReceivedSipMessage:
         """Send a request, authenticate if challenged, and return the final response. The request is
         addressed to `user`, or to the domain if `user` is "".
         """
@@ -131,7 +133,9 @@ class Phone:
         """
         deadline = time.monotonic() + seconds
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
-            assert Packet(data).status in skip, f"{self.user} expected nothing, got:\n{data!r}"
+            assert ReceivedSipMessage(data).status in skip, (
+                f"{self.user} expected nothing, got:\n{data!r}"
+            )
 
     # --- messages ---
 
@@ -163,7 +167,7 @@ class Phone:
 
     def register(
         self, expires: int = 3600, contact: str = "", call_id: str = "", status: int = 200
-    ) -> Packet:
+    ) -> ReceivedSipMessage:
         """Send a REGISTER, expect `status`, and return the response."""
         headers = f"Contact: {contact or self.contact}\r\nExpires: {expires}\r\n"
         call_id = call_id or f"reg-{self.user}@{self.address}"
@@ -188,7 +192,7 @@ class Phone:
 
     def respond(
         self,
-        request: Packet,
+        request: ReceivedSipMessage,
         status: int,
         reason: str,
         tag: str = "",
@@ -203,13 +207,13 @@ class Phone:
             destination,
         )
 
-    def acknowledge(self, invite: str) -> Packet:
+    def acknowledge(self, invite: str) -> ReceivedSipMessage:
         """Expect the 200 to an INVITE, send the ACK, and return the 200."""
         answer = self.expect(200, "INVITE")
         self.send(self.build_in_dialog_request("ACK", invite, answer, 0))
         return answer
 
-    def ack_failure(self, invite: str, final: Packet) -> None:
+    def ack_failure(self, invite: str, final: ReceivedSipMessage) -> None:
         """Send the hop-by-hop ACK for a failed INVITE."""
         self.send(wire.build_cancel_or_failure_ack(self, "ACK", invite, final.get("To")))
 
@@ -217,7 +221,9 @@ class Phone:
         """Send a CANCEL for an INVITE."""
         self.send(wire.build_cancel_or_failure_ack(self, "CANCEL", invite))
 
-    def build_in_dialog_request(self, method: str, invite: str, answer: Packet, cseq: int) -> str:
+    def build_in_dialog_request(
+        self, method: str, invite: str, answer: ReceivedSipMessage, cseq: int
+    ) -> str:
         """Build the caller's in-dialog request, using the route set from `answer`."""
         assert answer.contact_uri, f"no Contact in {answer.data!r}"
         return Dialog.for_caller(invite, answer).build_in_dialog_request(
@@ -229,7 +235,7 @@ class Phone:
 
 
 EstablishedCallMessages = tuple[
-    str, Packet, Packet
+    str, ReceivedSipMessage, ReceivedSipMessage
 ]  # INVITE as sent, INVITE as received, and the 200
 
 

@@ -30,7 +30,7 @@ def insecure_tls_context() -> ssl.SSLContext:
     return context
 
 
-class StreamPhone:
+class TcpTlsPhone:
     """A phone with one TCP or TLS connection. It assumes that messages have no body."""
 
     tls_session: ssl.SSLSession | None = None  # TLS session to resume
@@ -89,7 +89,7 @@ class StreamPhone:
         )
 
 
-def register_all_phones(phones: list[StreamPhone]) -> int:
+def register_all_phones(phones: list[TcpTlsPhone]) -> int:
     """Register all phones and return their number."""
     for phone in phones:
         from_header = f"<sip:{phone.user}@{DOMAIN}>"
@@ -101,7 +101,7 @@ def register_all_phones(phones: list[StreamPhone]) -> int:
     return len(phones)
 
 
-def _call_in_pairs(phones: list[StreamPhone]) -> int:
+def _call_in_pairs(phones: list[TcpTlsPhone]) -> int:
     """Make one complete call from each phone in the first half to one in the second."""
     half = len(phones) // 2
     pairs = list(zip(phones[:half], phones[half:], strict=True))
@@ -133,7 +133,7 @@ def _call_in_pairs(phones: list[StreamPhone]) -> int:
     return half
 
 
-def _reconnect_all_phones(phones: list[StreamPhone]) -> int:
+def _reconnect_all_phones(phones: list[TcpTlsPhone]) -> int:
     """Close and reopen the connection of every phone."""
     for phone in phones:
         phone.sock.close()
@@ -141,7 +141,7 @@ def _reconnect_all_phones(phones: list[StreamPhone]) -> int:
     return len(phones)
 
 
-def resume_tls_sessions(phones: list[StreamPhone]) -> int:
+def resume_tls_sessions(phones: list[TcpTlsPhone]) -> int:
     """Reconnect every phone with TLS session resumption, and return the number of phones. They use
     TLS 1.2 with a session ticket, as desk phones do.
     """
@@ -170,14 +170,14 @@ def _measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     The value is returned as `server_cpu_us`, so that it fits into the table of CPU costs.
     """
     context = insecure_tls_context()
-    stream_phones = [StreamPhone(port, context) for _ in range(PHONE_COUNT)]
+    stream_phones = [TcpTlsPhone(port, context) for _ in range(PHONE_COUNT)]
     register_all_phones(stream_phones)
     pss_before = processes.pss_bytes(server.pid)
     rounds = []
     for _ in range(
         _IDLE_PHONE_COUNT
     ):  # one at a time, because a server closes a connection that stays silent
-        rounds.append(StreamPhone(port, context))
+        rounds.append(TcpTlsPhone(port, context))
         register_all_phones(rounds[-1:])
     pss_growth = processes.pss_bytes(server.pid) - pss_before
     for phone in (*stream_phones, *rounds):
@@ -185,7 +185,7 @@ def _measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     return {"server_cpu_us": pss_growth / _IDLE_PHONE_COUNT / 1_000, "per_second": 0.0}
 
 
-def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str, Any]:
+def run_tcp_tls_benchmark(server: Server, mode: str, seconds: float) -> dict[str, Any]:
     """Run one benchmark; `mode` is "tls refresh", "tcp call", "tls memory" and so on."""
     transport, operation_name = mode.split()
     port = server.tcp_port + (transport == "tls")
@@ -193,7 +193,7 @@ def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str,
     if operation_name == "memory":
         return _measure_idle_tls_memory(server, port) if seconds >= 1 else {}
     context = insecure_tls_context() if transport == "tls" else None
-    phones = [StreamPhone(port, context) for _ in range(PHONE_COUNT)]
+    phones = [TcpTlsPhone(port, context) for _ in range(PHONE_COUNT)]
     register_all_phones(phones)
     if operation_name == "return":  # obtain the session tickets first
         resume_tls_sessions(phones)

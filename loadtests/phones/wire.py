@@ -25,7 +25,7 @@ SAMPLE_AUDIO_SDP = (
 _unique_id_counter = itertools.count(1)
 
 
-class Packet:
+class ReceivedSipMessage:
     """A received SIP message, parsed only as far as the test phones need."""
 
     def __init__(self, data: bytes) -> None:
@@ -96,9 +96,9 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
         self.server = server
         self.address = ""
         # by branch and method
-        self.transactions: dict[tuple[str, str], Callable[[Packet], None]] = {}
-        self.handlers_by_call_id: dict[str, Callable[[Packet], None]] = {}
-        self.default_handler: Callable[[Packet], None] = lambda _: None
+        self.transactions: dict[tuple[str, str], Callable[[ReceivedSipMessage], None]] = {}
+        self.handlers_by_call_id: dict[str, Callable[[ReceivedSipMessage], None]] = {}
+        self.default_handler: Callable[[ReceivedSipMessage], None] = lambda _: None
         self.transport: asyncio.DatagramTransport | None = None
         self.sent_count = 0
 
@@ -120,7 +120,7 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
 
     def datagram_received(self, data: bytes, addr: tuple[str | object, int]) -> None:
-        packet = Packet(data)
+        packet = ReceivedSipMessage(data)
         transaction = (
             self.transactions.get((packet.branch, packet.method)) if packet.status else None
         )
@@ -215,9 +215,9 @@ class UacTransaction:
             request_text,
             destination,
         )
-        request = Packet(request_text.encode())
+        request = ReceivedSipMessage(request_text.encode())
         self.branch_and_method = request.branch, request.method
-        self.responses: asyncio.Queue[Packet] = asyncio.Queue()
+        self.responses: asyncio.Queue[ReceivedSipMessage] = asyncio.Queue()
         self.retransmissions = 0
 
     def send(self) -> None:
@@ -227,7 +227,7 @@ class UacTransaction:
 
     async def next_response(
         self, min_status: int = 200, timeout_s: float = TRANSACTION_TIMEOUT_S
-    ) -> Packet | None:
+    ) -> ReceivedSipMessage | None:
         """Return the next response with status >= `min_status`, or None on timeout."""
         timers = RetransmissionTimers(
             time.monotonic(), self.branch_and_method[1] == "INVITE", timeout_s
@@ -251,7 +251,9 @@ class UacTransaction:
         self.phone_socket.transactions.pop(self.branch_and_method, None)
         return None
 
-    async def send_and_await_final(self, timeout_s: float = TRANSACTION_TIMEOUT_S) -> Packet | None:
+    async def send_and_await_final(
+        self, timeout_s: float = TRANSACTION_TIMEOUT_S
+    ) -> ReceivedSipMessage | None:
         """Send the request and return its final response, or None on timeout."""
         self.send()
         return await self.next_response(200, timeout_s)
@@ -340,7 +342,7 @@ def build_cancel_or_failure_ack(
     """Build the CANCEL for an INVITE, or the ACK for its failure response (RFC 3261 §9.1,
     §17.1.1.3). For an ACK, `to` is the response's To header, with its tag.
     """
-    request = Packet(invite.encode())
+    request = ReceivedSipMessage(invite.encode())
     names = (request.get("from"), to or request.get("to"))
     route = "".join(f"Route: {value}\r\n" for value in request.header_values("route"))
     cseq = int(request.get("cseq").split()[0])
@@ -352,7 +354,7 @@ def build_cancel_or_failure_ack(
 
 def build_response(
     phone_socket: HasLocalAddress,
-    request: Packet,
+    request: ReceivedSipMessage,
     status: str,
     tag: str,
     body: str = "",
@@ -391,9 +393,9 @@ class Dialog:
     cseq: int = 1
 
     @classmethod
-    def for_caller(cls, invite: str, answer: Packet) -> Dialog:
+    def for_caller(cls, invite: str, answer: ReceivedSipMessage) -> Dialog:
         """Create the caller's dialog from the INVITE as sent and its 2xx."""
-        request = Packet(invite.encode())
+        request = ReceivedSipMessage(invite.encode())
         cseq = int(request.get("cseq").split()[0])
         dialog = cls(
             request.get("call-id"), request.get("from"), request.get("to"), request.uri, "", cseq
@@ -402,7 +404,7 @@ class Dialog:
         return dialog
 
     @classmethod
-    def for_callee(cls, invite: Packet, tag: str) -> Dialog:
+    def for_callee(cls, invite: ReceivedSipMessage, tag: str) -> Dialog:
         """Create the callee's dialog from the received INVITE and the callee's To tag (RFC 3261
         §12.1.1).
         """
@@ -411,7 +413,7 @@ class Dialog:
             invite.get("call-id"), local_header, invite.get("from"), invite.contact_uri, routes
         )
 
-    def confirm(self, answer: Packet) -> None:
+    def confirm(self, answer: ReceivedSipMessage) -> None:
         """Complete the dialog from the 2xx `answer` (RFC 3261 §12.1.2). A later 2xx only updates
         the remote target (§12.2.1.2).
         """

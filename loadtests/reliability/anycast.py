@@ -43,7 +43,7 @@ from loadtests.phones.failover_calls import (
     FailoverCallee,
     FailoverEvents,
 )
-from loadtests.phones.wire import Packet, SharedPhoneSocket
+from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.reliability import failover
 from loadtests.results.command import build_option_parser, run_and_report
 
@@ -149,7 +149,7 @@ class RandomNodeRouter:
     def pick_node(self, text: str) -> int:
         """Pick the node that receives a message."""
         node = self.rng.choice(self.reachable_nodes)
-        self.used_nodes_by_call_id[Packet(text.encode()).get("call-id")].add(node)
+        self.used_nodes_by_call_id[ReceivedSipMessage(text.encode()).get("call-id")].add(node)
         return node
 
 

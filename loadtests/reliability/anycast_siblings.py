@@ -32,7 +32,7 @@ from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, WAIT_TIMEOUT_S, Phone, hang_up
 from loadtests.phones.push_service import FakePushService
-from loadtests.phones.wire import T1, T2, Dialog, Packet
+from loadtests.phones.wire import T1, T2, Dialog, ReceivedSipMessage
 from loadtests.reliability import anycast
 from loadtests.results.command import build_option_parser, run_and_report
 
@@ -122,7 +122,7 @@ class AnycastPhone(Phone):
         of the INVITE, and forwards the CANCEL statelessly if the wait times out (RFC 3261 §16.10).
         """
         while (data := super().receive_raw(timeout)) and data.startswith(b"CANCEL "):
-            if Packet(data).get("call-id") != self.cancelled_call_id:
+            if ReceivedSipMessage(data).get("call-id") != self.cancelled_call_id:
                 break
         return data
 
@@ -133,7 +133,7 @@ class AnycastPhone(Phone):
         not know of the call yet.
         """
         while (data := self.receive_raw(0.0)) is not None:
-            packet, invite = Packet(data), self.cancelled_invite
+            packet, invite = ReceivedSipMessage(data), self.cancelled_invite
             if packet.status == 487 and f"Call-ID: {packet.get('call-id')}\r\n" in invite:
                 self.ack_failure(invite, packet)
 
@@ -217,16 +217,19 @@ class CallScenarioRunner:
 
     def _call_and_receive_invites(
         self, *phones: Phone, headers: str = ""
-    ) -> tuple[str, list[Packet]]:
+    ) -> tuple[str, list[ReceivedSipMessage]]:
         """Call the test callee and expect the INVITE at each of `phones`. Return the INVITE as
         sent, and the list of INVITEs received.
         """
         text = self.caller_phone.call(self.callee_username, headers)
         packets = [phone.expect(method="INVITE") for phone in phones]
-        self.expected_cdrs[Packet(text.encode()).get("call-id")] = ("Downstream BYE", 200)
+        self.expected_cdrs[ReceivedSipMessage(text.encode()).get("call-id")] = (
+            "Downstream BYE",
+            200,
+        )
         return text, packets
 
-    def _expect_cancel(self, phone: Phone, invite: Packet) -> None:
+    def _expect_cancel(self, phone: Phone, invite: ReceivedSipMessage) -> None:
         """Expect a CANCEL at a ringing phone and complete the INVITE with 487."""
         phone.respond(phone.expect(method="CANCEL"), 200, "OK")
         phone.respond(invite, 487, "Request Terminated")
@@ -367,7 +370,7 @@ class CallScenarioRunner:
             self.caller_phone,
             self.caller_phone.build_invite(self.callee_username, _POLICY_DELAY_TRIGGER_HEADER),
         )
-        call = Packet(text.encode()).get("call-id")
+        call = ReceivedSipMessage(text.encode()).get("call-id")
         alice.send(text)
         alice.anycast_router.skipped_node, started_at = (
             alice.anycast_router.last_picked_node,
@@ -381,7 +384,7 @@ class CallScenarioRunner:
             assert time.monotonic() - started_at >= _MIN_CANCEL_DELAY_S, "the CANCEL came too early"
         self.callee_phone.cancelled_call_id = self.second_callee_phone.cancelled_call_id = call
 
-        def is_final(message: Packet) -> bool:
+        def is_final(message: ReceivedSipMessage) -> bool:
             return message.status >= 200 and message.get("call-id") == call
 
         while not (final := alice.receive_matching(is_final, T1)):

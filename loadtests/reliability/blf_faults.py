@@ -30,7 +30,7 @@ from typing import Final
 
 from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP, NamespaceNetwork
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, wait_until
-from loadtests.phones.wire import Packet, SharedPhoneSocket
+from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.reliability.failover import FailoverNode
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from loadtests.speed import blf
@@ -61,7 +61,7 @@ class _BlfStaleTimeTracker(blf.BlfTracker):
         )
 
 
-class _BlfFaultRun(blf.BlfRun):
+class _BlfFaultRun(blf.BlfBenchmark):
     """A run in which phones call each other while their server's processes are killed."""
 
     ringing_duration_s, call_duration_s = 1.5, 2.5
@@ -100,7 +100,7 @@ class _BlfFaultRun(blf.BlfRun):
         self.is_finished = True
         await asyncio.wait_for(calls, BLF_CONVERGENCE_TIMEOUT_S)
 
-    def on_notify(self, phone_socket: SharedPhoneSocket, packet: Packet) -> None:
+    def on_notify(self, phone_socket: SharedPhoneSocket, packet: ReceivedSipMessage) -> None:
         """Handle a NOTIFY, ignoring one with an older CSeq as real phones do."""
         call, cseq = packet.get("call-id"), int(packet.get("cseq").split()[0])
         if packet.status or cseq >= self.last_cseq_by_subscription.get(call, 0):

@@ -32,7 +32,13 @@ from typing import Any, ClassVar
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
-from loadtests.phones.wire import SAMPLE_AUDIO_SDP, T1, Packet, SharedPhoneSocket, build_response
+from loadtests.phones.wire import (
+    SAMPLE_AUDIO_SDP,
+    T1,
+    ReceivedSipMessage,
+    SharedPhoneSocket,
+    build_response,
+)
 from loadtests.results.command import build_option_parser, run_and_report
 
 POLICY = """
@@ -115,7 +121,7 @@ class ScriptedCallee(Callee):
         super().__init__(phone_socket, counters, rng)
         self.hang_up_event, self.max_hang_up_delay_s = hang_up_event, max_hang_up_delay_s
 
-    def handle(self, packet: Packet) -> None:
+    def handle(self, packet: ReceivedSipMessage) -> None:
         call = self.calls.get(packet.get("call-id"))
         is_dead = (
             call
@@ -165,7 +171,7 @@ class ScriptedOutgoingCall(OutgoingCall):
     async def await_final_response(self, timeout_s: float = 100.0) -> None:
         await super().await_final_response(timeout_s)
 
-    async def ack_talk_and_hang_up(self, final: Packet) -> None:
+    async def ack_talk_and_hang_up(self, final: ReceivedSipMessage) -> None:
         if self.scenario_name == "caller":
             await super().ack_talk_and_hang_up(final)
             return

@@ -33,7 +33,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Packet, build_register
+from loadtests.phones.wire import ReceivedSipMessage, build_register
 from loadtests.results.command import build_option_parser
 from workers.storage.setup import create_tables
 
@@ -340,7 +340,7 @@ def _count_failed_cross_node_lookups(nodes: list[StorageNode], tries: int) -> in
         status = 0
         while status < 200 and not select.select([callee.sock], [], [], 0)[0]:
             if select.select([callee.sock, caller.sock], [], [], 2.0)[0] == [caller.sock]:
-                status = Packet(caller.receive_raw() or b"").status
+                status = ReceivedSipMessage(caller.receive_raw() or b"").status
         failed_count += status >= 200
         for phone in phones:
             phone.discard_received()

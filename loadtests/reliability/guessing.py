@@ -20,7 +20,7 @@ from urllib.parse import quote
 from loadtests.nodes.servers import DOMAIN, Sipherd
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.results.command import build_option_parser
 
 _CORRECT_PASSWORD = "correct-horse"
@@ -38,7 +38,7 @@ class PasswordGuesser(Phone):
     def __init__(self, server: tuple[str, int], user: str) -> None:
         super().__init__(quote(user), server)
         self.credentials = Credentials(user, "")
-        self.last_response = Packet(b"")
+        self.last_response = ReceivedSipMessage(b"")
         self.last_authorization = ""
 
     def send_credentials(self, authorization: str = "") -> int:

@@ -85,7 +85,7 @@ _SQL_TO_FILL_DATABASE_DISK = (
 )
 
 
-class OutageRun:
+class DatabaseOutageTest:
     """One run of the database outage test: a server, its databases and the results."""
 
     def __init__(
@@ -216,7 +216,7 @@ class OutageRun:
 
 
 @contextmanager
-def run_server_and_check(run: OutageRun) -> Iterator[None]:
+def run_server_and_check(run: DatabaseOutageTest) -> Iterator[None]:
     """Run the server for the duration of the context. Afterwards, check that the database matches
     the server's tables and that no worker was restarted.
     """
@@ -249,7 +249,7 @@ def _free_database_disk(database: MariaDb) -> None:
     database.execute_sql("DELETE FROM location WHERE contact = 'x'", "sipherd")
 
 
-def _run_outages(run: OutageRun, args: argparse.Namespace) -> None:
+def _run_outages(run: DatabaseOutageTest, args: argparse.Namespace) -> None:
     """Run each kind of database outage in turn."""
     database = run.database
 
@@ -282,12 +282,12 @@ def _measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list
         ) as users,
         tempfile.TemporaryDirectory() as directory,
     ):
-        run = OutageRun(Path(directory), users.mariadb_server, [users.url], args.users)
+        run = DatabaseOutageTest(Path(directory), users.mariadb_server, [users.url], args.users)
         with run_server_and_check(run):
             _run_outages(run, args)
         spare_url = f"sqlite:///{directory}/spare.db"
         create_tables(spare_url)
-        failover_run = OutageRun(
+        failover_run = DatabaseOutageTest(
             Path(directory), users.mariadb_server, [users.url, spare_url], args.users
         )
         with run_server_and_check(failover_run):
@@ -295,7 +295,9 @@ def _measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list
         return run.results | failover_run.results, run.failures + failover_run.failures
 
 
-def _check_database_failover(run: OutageRun, users: SubscriberDatabase, seconds: float) -> None:
+def _check_database_failover(
+    run: DatabaseOutageTest, users: SubscriberDatabase, seconds: float
+) -> None:
     """Kill the first database, check that the second takes over, and restart the first."""
     database = users.mariadb_server
 

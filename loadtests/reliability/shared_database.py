@@ -32,7 +32,7 @@ from loadtests.databases.redis_server import RedisServer
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Packet, build_register
+from loadtests.phones.wire import ReceivedSipMessage, build_register
 from loadtests.results.command import build_option_parser
 from proxy.errors import SipherdError
 
@@ -289,7 +289,7 @@ class _RegisteringPhones:
         """
         sockets = {phone.sock: phone for phone in self.sockets}
         while ready := select.select(list(sockets), [], [], 0.05)[0]:
-            packet = Packet(sockets[ready[0]].receive_raw() or b"")
+            packet = ReceivedSipMessage(sockets[ready[0]].receive_raw() or b"")
             # Skip NAT keepalives, which are sent when source port and Contact differ.
             if packet.status >= 200 and packet.get("cseq").startswith(f"{self.cseq} "):
                 self.status_counts[packet.status] += 1

@@ -61,7 +61,12 @@ from loadtests.phones.agents import (
     respond_in_dialog,
 )
 from loadtests.phones.failover_calls import FailoverCall, FailoverCallee, FailoverEvents
-from loadtests.phones.wire import Packet, SharedPhoneSocket, UacTransaction, build_request
+from loadtests.phones.wire import (
+    ReceivedSipMessage,
+    SharedPhoneSocket,
+    UacTransaction,
+    build_request,
+)
 from loadtests.results.command import build_option_parser
 
 # -- Phones that measure how long their server is unreachable -------------------------------------
@@ -148,7 +153,7 @@ class _PhoneGroup:
             phone_socket.send_options_ping(f"p{number}")
             await asyncio.sleep(_PING_INTERVAL_S)
 
-    def _on_probe_response(self, response: Packet) -> None:
+    def _on_probe_response(self, response: ReceivedSipMessage) -> None:
         if response.status != 200:
             self.rejection_count_by_status[response.status] = (
                 self.rejection_count_by_status.get(response.status, 0) + 1

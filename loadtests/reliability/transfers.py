@@ -29,7 +29,7 @@ from typing import Any, Final
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
-from loadtests.phones.party import Party, SharedUdpTransport
+from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.calls import read_cdrs
 from loadtests.reliability.kill_storm import WORKER_ROLE, ProcessKiller
@@ -95,7 +95,7 @@ _CARRIER_IP: Final = "127.0.0.2"  # otherwise all phones would be identified as 
 _MEDIA_SERVER_IP: Final = "127.0.0.3"
 _SCENARIO_NUMBER_PATTERN: Final = re.compile(r"\d+")  # scenario number, part of each party's name
 WAIT_TIMEOUT_S: Final = 90.0  # timeout for a response and for the last CDR
-PartyAndDialog = tuple[Party, Dialog]  # one party of a call
+PartyAndDialog = tuple[AutoReplyUserAgent, Dialog]  # one party of a call
 
 
 class _TransferTestRun:
@@ -119,9 +119,11 @@ class _TransferTestRun:
 
     def _create_party(
         self, transport_name: str, user: str, response_status: str = "200 OK"
-    ) -> Party:
+    ) -> AutoReplyUserAgent:
         """Create a user agent with this username on the named shared transport."""
-        party = Party(user, self.transports[transport_name], auto_reply_status=response_status)
+        party = AutoReplyUserAgent(
+            user, self.transports[transport_name], auto_reply_status=response_status
+        )
         party.message_wait_timeout_s = WAIT_TIMEOUT_S
         return party
 
@@ -191,7 +193,7 @@ class _TransferTestRun:
         caller.wait_until_bridged(caller_dialog, carol)
         self._exchange_info_and_hang_up((caller, caller_dialog), (carol, dialog))
 
-    def _expect_transfer_done(self, party: Party, call: Dialog) -> None:
+    def _expect_transfer_done(self, party: AutoReplyUserAgent, call: Dialog) -> None:
         """Expect the transferor to get the final NOTIFY and a BYE."""
         party.expect("NOTIFY", "SIP/2.0 200")
         party.expect("BYE", call.call_id)

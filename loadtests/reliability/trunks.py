@@ -26,7 +26,7 @@ from typing import Any
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import ServerFailed, wait_until
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, TrafficCounters
-from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Packet, SharedPhoneSocket
+from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, ReceivedSipMessage, SharedPhoneSocket
 from loadtests.results.command import build_option_parser, run_and_report
 
 # -- A carrier with a concurrent call limit that records every violation --------------------------
@@ -57,7 +57,7 @@ class Carrier(Callee):
         self.total_calls = 0
         self.call_ids_over_limit: list[str] = []
 
-    def handle(self, packet: Packet) -> None:
+    def handle(self, packet: ReceivedSipMessage) -> None:
         super().handle(packet)
         self.active_calls = {call for call in self.active_calls if not call.ended_event.is_set()}
 
@@ -145,7 +145,7 @@ class _BurstCallAttempt(CallAttempt):
         self.burst.count_final_response()
         await self.burst.all_responded_event.wait()
 
-    def ack_failure(self, final: Packet) -> None:
+    def ack_failure(self, final: ReceivedSipMessage) -> None:
         super().ack_failure(final)
         self.burst.count_final_response()
 

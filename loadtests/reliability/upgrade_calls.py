@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 
 from loadtests.nodes.servers import wait_until
-from loadtests.phones.party import Party, SharedUdpTransport
+from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.upgrades import UPGRADE_TIMEOUT_S, UpgradableServer
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
@@ -54,11 +54,13 @@ async def on_request(request):
 """
 SETTINGS = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\n'
 
-_PartyFactory = Callable[[str], Party]
+_PartyFactory = Callable[[str], AutoReplyUserAgent]
 _FinishCallCallback = Callable[[], None]  # continues a call after the upgrade and ends it
 
 
-def _exchange_requests_and_hang_up(caller: Party, dialog: Dialog, callee: Party) -> None:
+def _exchange_requests_and_hang_up(
+    caller: AutoReplyUserAgent, dialog: Dialog, callee: AutoReplyUserAgent
+) -> None:
     """Send a request in each direction, then BYE."""
     caller.wait_until_bridged(dialog, callee)
     callee.wait_until_bridged(callee.wait_for_incoming_dialog(), caller)
@@ -78,7 +80,7 @@ def _start_direct_call(party: _PartyFactory) -> _FinishCallCallback:
     )
 
 
-def _call_and_refer(party: _PartyFactory, target_user: str) -> tuple[Party, Dialog]:
+def _call_and_refer(party: _PartyFactory, target_user: str) -> tuple[AutoReplyUserAgent, Dialog]:
     """Set up a call and transfer it to `target_user`; return the transferee and its dialog. `party`
     creates the user agent for a given name.
     """
@@ -145,10 +147,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     lost_calls = {}
     with server, ExitStack() as sockets:
 
-        def register_party(prefix: str, role: str) -> Party:
+        def register_party(prefix: str, role: str) -> AutoReplyUserAgent:
             transport = SharedUdpTransport((server.host, server.port))
             sockets.callback(transport.close)
-            party = Party(f"{prefix}-{role}", transport)
+            party = AutoReplyUserAgent(f"{prefix}-{role}", transport)
             party.register()
             return party
 

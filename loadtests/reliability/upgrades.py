@@ -39,7 +39,7 @@ from loadtests.phones.traffic import (
     read_contacts_by_user,
     traffic_report,
 )
-from loadtests.phones.wire import Packet, SharedPhoneSocket
+from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.results.command import build_option_parser, run_and_report
 from loadtests.results.samples import (
     ResourceSample,
@@ -120,7 +120,7 @@ class _OptionsPinger:
         """Send one ping and record its response time when the response arrives."""
         self.sent_at_by_call_id[call_id] = time.monotonic()
 
-        def on_response(_: Packet) -> None:
+        def on_response(_: ReceivedSipMessage) -> None:
             phone_socket.handlers_by_call_id.pop(call_id, None)
             sent_at = self.sent_at_by_call_id.pop(call_id)
             self.response_times.append((sent_at, time.monotonic() - sent_at))

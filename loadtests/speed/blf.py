@@ -27,7 +27,12 @@ from typing import Final
 from loadtests.nodes.servers import DOMAIN, Sipherd
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import Packet, SharedPhoneSocket, build_request, build_response
+from loadtests.phones.wire import (
+    ReceivedSipMessage,
+    SharedPhoneSocket,
+    build_request,
+    build_response,
+)
 from loadtests.results.charts import percentile
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
@@ -86,7 +91,7 @@ class BlfTracker:
             self.latencies_ms.append(1_000 * (time.monotonic() - since))
 
 
-class BlfRun:
+class BlfBenchmark:
     """One run of the BLF (busy lamp field) benchmark, with its simulated phones and results."""
 
     # both longer than PAUSE_S, by which a notification may be delayed
@@ -160,7 +165,7 @@ class BlfRun:
                     _SUBSCRIBE_RETRY_INTERVAL_S,
                 )
 
-    def on_notify(self, phone_socket: SharedPhoneSocket, packet: Packet) -> None:
+    def on_notify(self, phone_socket: SharedPhoneSocket, packet: ReceivedSipMessage) -> None:
         """Respond to a NOTIFY and record its state for the watcher."""
         if packet.method == "NOTIFY" and not packet.status:
             phone_socket.send(build_response(phone_socket, packet, "200 OK", ""))
@@ -216,7 +221,7 @@ class _RingingCallee(Callee):
     Half of the phones only receive calls, and this one object simulates all of them.
     """
 
-    def __init__(self, run: BlfRun, phone_socket: SharedPhoneSocket) -> None:
+    def __init__(self, run: BlfBenchmark, phone_socket: SharedPhoneSocket) -> None:
         super().__init__(phone_socket, run.traffic_counters, run.rng)
         self.blf_run = run  # for its BLF tracker
 
@@ -231,7 +236,7 @@ class _RingingCallee(Callee):
 class _WatchedCall(OutgoingCall):
     """A call between two phones that have BLF watchers; the caller hangs up."""
 
-    def __init__(self, run: BlfRun, phone: int) -> None:
+    def __init__(self, run: BlfBenchmark, phone: int) -> None:
         self.blf_tracker, self.phones = run.blf_tracker, (phone, phone + run.phone_pair_count)
         self.talk_s = run.call_duration_s
         user, credentials = f"u{phone + run.phone_pair_count}", Credentials(f"u{phone}", "")
@@ -254,7 +259,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
     watchers = args.phones * args.watchers
     settings = f"[dialog]\nenabled = true\ncapacity = {watchers + 10_000}\n"
     with Sipherd(directory, capacity=2 * args.phones, settings=settings) as server:
-        run = BlfRun(server, args)
+        run = BlfBenchmark(server, args)
         try:
             asyncio.run(asyncio.wait_for(run.run_phases(), _RUN_TIMEOUT_S))
         except TimeoutError:

@@ -28,7 +28,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.agents import Callee, OutgoingCall, TrafficCounters
 from loadtests.phones.load_generator import compile_load_generator, run_load_generator
-from loadtests.phones.streaming import StreamPhone
+from loadtests.phones.streaming import TcpTlsPhone
 from loadtests.phones.wire import (
     HasLocalAddress,
     SharedPhoneSocket,
@@ -69,7 +69,7 @@ def _register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> No
     """Simulate suspended mobile apps: register `users` with push parameters over one TCP
     connection, and then close it.
     """
-    phone = StreamPhone(port, None)
+    phone = TcpTlsPhone(port, None)
     for first in range(0, len(users), REGISTERS_IN_FLIGHT):
         batch = users[first : first + REGISTERS_IN_FLIGHT]
         phone.sock.sendall(

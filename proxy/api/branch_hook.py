@@ -31,7 +31,7 @@ class BranchHook(Feature):
         earlier_targets = (
             [] if request.fork is None else [branch.target for branch in request.fork.branches]
         )
-        gateways = dict(request.relay_state.gateways_tried or ())
+        gateways = dict(request.forwarding.gateways_tried or ())
         for target in targets:
             if target not in earlier_targets:
                 gateway_name = gateways.get(target)

@@ -14,9 +14,9 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from proxy.api.server import Task
+from proxy.api.server import PolicyBackgroundTask
 from proxy.core.context import WorkerContext
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.features.auth.policy_password import ha1_per_algorithm
 from proxy.features.auth.user_lookup import PendingUserQuery, QuerySender
 from proxy.features.auth.user_queries import (
@@ -51,7 +51,7 @@ class PolicyPasswordSource:
         self._send_storage_query = send_storage_query
 
     def send_user_query(
-        self, kind: bytes, fields: list[ColumnValue], pending: PendingResult
+        self, kind: bytes, fields: list[ColumnValue], pending: AsyncOperation
     ) -> None:
         """Send a user query to the policy's `@password_source` handler or to the database.
 
@@ -73,7 +73,7 @@ class PolicyPasswordSource:
             PasswordLookup(self._worker, find_password, pending).start_lookup()
 
 
-class PasswordLookup(Task):
+class PasswordLookup(PolicyBackgroundTask):
     """One run of the policy's password handler (`find_password`), which supplies a user's password
     for digest authentication in place of the database.
     """

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from proxy.api.server import PeriodicJobFunction, Task
+from proxy.api.server import PeriodicJobFunction, PolicyBackgroundTask
 from proxy.core.context import WorkerContext
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.limits.bounds import MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB
 from proxy.limits.counters import PERIODIC_JOB_RUNS
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
@@ -59,7 +59,7 @@ class PeriodicJobs:
                 ).start(job)
 
 
-class PeriodicJobRun(Task):
+class PeriodicJobRun(PolicyBackgroundTask):
     """One run of a policy's periodic (`@every`) function, as a coroutine that may await."""
 
     def __init__(
@@ -72,7 +72,7 @@ class PeriodicJobRun(Task):
         # This reference keeps the policy loaded if a reload replaces it meanwhile.
         self._reference_keeping_policy_loaded = job.__globals__.get("on_request")
 
-    def resume(self, pending: PendingResult) -> None:
+    def resume(self, pending: AsyncOperation) -> None:
         """Continue the periodic job after the operation `pending` has completed.
 
         A job may start only a limited number of operations in a row without awaiting one. If the
@@ -82,7 +82,7 @@ class PeriodicJobRun(Task):
             self._async_operations_before_resume = self.operation_count
         super().resume(pending)
 
-    def count_policy_operation(self) -> None:
+    def count_async_operation(self) -> None:
         """Count an asynchronous operation (request, lookup or sleep) that a periodic job starts.
         Raise RuntimeError if the job starts too many without waiting for any.
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import orjson
 
-from proxy.api.server import Task
+from proxy.api.server import PolicyBackgroundTask
 from proxy.core.context import WorkerContext
 
 TaskHandler = Callable[..., Coroutine[Any, Any, None]]
@@ -46,7 +46,7 @@ class PolicyEventHandlers:
             handler_run.start_with_argument(handler, orjson.loads(message))
 
 
-class RunningEventHandler(Task):
+class RunningEventHandler(PolicyBackgroundTask):
     """One run of an `on_start` or `on_event` handler."""
 
     def __init__(self, worker: WorkerContext, name: str) -> None:

@@ -18,11 +18,11 @@ import cython
 from proxy.api.server import Server
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body, validate_header_value
-from proxy.core.outcome import Outcome
-from proxy.core.pending import PendingResult
+from proxy.core.outcome import RelayOutcome
+from proxy.core.pending import AsyncOperation
 from proxy.core.policy_usage import (
     RECORDED_MISSING_AWAITS,
-    MustAwaitWrapper,
+    MissingAwaitDetector,
     with_str_arguments_encoded,
 )
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
@@ -224,7 +224,7 @@ class Request(ProxyRequest, Server):
         return (
             Validity.NO_DIALOG
             if calls is None
-            else calls.validate_in_dialog_request(self.relay_state)
+            else calls.validate_in_dialog_request(self.forwarding)
         )
 
     def pipe(
@@ -259,7 +259,7 @@ class Request(ProxyRequest, Server):
             flags = (FLAG_KEEP_CONTACT_USER if user else b"") + (
                 FLAG_PARAMS_IN_CONTACT_USER if did_in_user else b""
             )
-            self.relay_state.topology_hiding_state = TopologyHidingState(flags, prefix)
+            self.forwarding.topology_hiding_state = TopologyHidingState(flags, prefix)
 
     def stand_between(self, user: bool = False) -> None:
         """Handle the call as a back-to-back user agent (B2BUA), for peers that reject proxies.
@@ -269,9 +269,9 @@ class Request(ProxyRequest, Server):
         """
         check_session_interval(self.message)
         self.hide(B2BUA_CALL_ID_PREFIX, user)
-        hiding = self.relay_state.topology_hiding_state
+        hiding = self.forwarding.topology_hiding_state
         if hiding is not None and not hiding.is_b2bua:
-            self.relay_state.topology_hiding_state = TopologyHidingState(
+            self.forwarding.topology_hiding_state = TopologyHidingState(
                 hiding.flags + FLAG_B2BUA, hiding.call_id_prefix
             )
 
@@ -333,14 +333,14 @@ class Request(ProxyRequest, Server):
         The awaited result is False if this is any other kind of request. Only users of the same
         domain may subscribe, unless `strangers` also allows subscribers from outside that domain.
         """
-        return MustAwaitWrapper("watch", handle_blf_subscribe(self, strangers))
+        return MissingAwaitDetector("watch", handle_blf_subscribe(self, strangers))
 
     def pick_up(self, user: StrOrBytes, strangers: bool = False) -> Awaitable[bool]:
         """Pick up the call that is ringing at `user`; return False if none is ringing.
 
         Only users of the same domain may pick up, unless `strangers` is set.
         """
-        return MustAwaitWrapper("pick_up", pick_up(self, as_bytes(user), strangers))
+        return MissingAwaitDetector("pick_up", pick_up(self, as_bytes(user), strangers))
 
     def park(
         self,
@@ -366,7 +366,7 @@ class Request(ProxyRequest, Server):
         Await it; the result is False if the slot is empty. Only users of the parked call's domain
         may retrieve it, unless `strangers` also allows callers from other domains or from outside.
         """
-        return MustAwaitWrapper("fetch", retrieve_parked_call(self, as_bytes(place), strangers))
+        return MissingAwaitDetector("fetch", retrieve_parked_call(self, as_bytes(place), strangers))
 
     def add_path(self) -> None:
         """Add a Path header to a REGISTER that is forwarded to another registrar (RFC 3327).
@@ -376,12 +376,12 @@ class Request(ProxyRequest, Server):
         """
         if self.method != "REGISTER":
             raise ValueError("Path can be added only to a REGISTER")
-        add_path(self.relay_state)
+        add_path(self.forwarding)
 
     @property
     def other_side(self) -> InDialogRequestRecipient:
         """The recipient of this in-dialog request, that is, the other party of the call."""
-        return InDialogRequestRecipient(self.worker, self._dialog(), self.relay_state)
+        return InDialogRequestRecipient(self.worker, self._dialog(), self.forwarding)
 
     @property
     def transferred_by(self) -> User | None:
@@ -414,7 +414,7 @@ class Request(ProxyRequest, Server):
             authentication and is billed to the transferor. The result is None if the REFER was
             rejected or needs no new INVITE.
         """
-        return MustAwaitWrapper(
+        return MissingAwaitDetector(
             "transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate)
         )
 
@@ -429,7 +429,7 @@ class Request(ProxyRequest, Server):
             self.worker, transfer.invite_to_target, *transferee_address, transfer.billed_user
         )
         if transfer.billed_user is not None:
-            call.relay_state.uri_from_3xx_or_refer = transfer.invite_to_target.request_uri
+            call.forwarding.uri_from_3xx_or_refer = transfer.invite_to_target.request_uri
         await transfer.continue_policy_with_invite(self, call)
         assert isinstance(call, Request)
         return call
@@ -446,7 +446,7 @@ class Request(ProxyRequest, Server):
         """
         calls = self.worker.features.get(CallTracker)
         self._uri = None
-        return calls is not None and calls.restore_route_from_dialog(self.relay_state)
+        return calls is not None and calls.restore_route_from_dialog(self.forwarding)
 
     def attest(self, level: StrOrBytes, origid: StrOrBytes | None = None) -> bool:
         """Sign an initial INVITE with STIR/SHAKEN; call this before `relay`.
@@ -465,32 +465,32 @@ class Request(ProxyRequest, Server):
 
         A failure does not reject the call.
         """
-        return MustAwaitWrapper("verify_caller", verify_caller(self))
+        return MissingAwaitDetector("verify_caller", verify_caller(self))
 
     def remove_identity(self) -> int:
         """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.
 
         They should be accepted only from trusted sources. Return the number of lines removed.
         """
-        return sum(self.relay_state.header_changes().remove(name) for name in IDENTITY_HEADERS)
+        return sum(self.forwarding.header_changes().remove(name) for name in IDENTITY_HEADERS)
 
     def remove_auto_answer(self) -> int:
         """Remove auto-answer (intercom) hints; return the number of header lines affected."""
-        return remove_auto_answer(self.relay_state.header_changes())
+        return remove_auto_answer(self.forwarding.header_changes())
 
     def remove_header(self, name: StrOrBytes) -> int:
         """Remove all lines of a header from the forwarded request; return how many there were."""
-        return self.relay_state.header_changes().remove(as_bytes(name))
+        return self.forwarding.header_changes().remove(as_bytes(name))
 
     def replace_header(self, name: StrOrBytes, value: StrOrBytes) -> None:
         """Replace all lines of a header in the forwarded request with a single one."""
-        self.relay_state.header_changes().replace(as_bytes(name), as_bytes(value))
+        self.forwarding.header_changes().replace(as_bytes(name), as_bytes(value))
 
     def replace_body(self, body: StrOrBytes, content_type: StrOrBytes | None = None) -> None:
         """Replace the body of the forwarded request; an empty `body` removes it."""
-        relay = self.relay_state
+        forwarding = self.forwarding
         body_and_type = as_bytes(body), as_bytes(content_type or b"")
-        relay.message = change_body(self.message, relay.header_changes(), *body_and_type)
+        forwarding.message = change_body(self.message, forwarding.header_changes(), *body_and_type)
 
     def change_uri(
         self,
@@ -565,14 +565,14 @@ class Request(ProxyRequest, Server):
 
         The awaited result is False if it is not an alias.
         """
-        return MustAwaitWrapper("alias_lookup", self._alias_lookup())
+        return MissingAwaitDetector("alias_lookup", self._alias_lookup())
 
     async def _alias_lookup(self) -> bool:
         user_lookup = self.worker.features.get(UserLookup)
         resolved = None if user_lookup is None else await resolve_alias(user_lookup, self.uri)
         if resolved is None:
             return False
-        self.relay_state.request_uri = resolved
+        self.forwarding.request_uri = resolved
         self._uri = None
         return True
 
@@ -625,15 +625,15 @@ class Request(ProxyRequest, Server):
         return result
 
     def follow(
-        self, outcome: Outcome | GatewayResult, at_most: int = 5
-    ) -> Awaitable[Outcome | GatewayResult]:
+        self, outcome: RelayOutcome | GatewayResult, at_most: int = 5
+    ) -> Awaitable[RelayOutcome | GatewayResult]:
         """Follow a phone's 3xx redirect; await it to get the new outcome.
 
         The policy's `on_request` handler decides whether the redirecting user may call the new URI.
         If `outcome` is not a 3xx, it is returned unchanged. Loops are prevented, and at most
         `at_most` redirects are followed per call.
         """
-        return MustAwaitWrapper("follow", follow_if_redirected(self, outcome, at_most))
+        return MissingAwaitDetector("follow", follow_if_redirected(self, outcome, at_most))
 
     def routes(self, number: str | bytes = "", *, group: int | None = None) -> Routes:
         """Return the gateways that the `dr_rules` routing table lists for the called number,
@@ -643,7 +643,7 @@ class Request(ProxyRequest, Server):
         caller's group in dr_groups.
         """
         uri_number = self.worker.emergency_call_matcher.dialled_number(
-            parse_uri(self.relay_state.request_uri)
+            parse_uri(self.forwarding.request_uri)
         )
         dialled_number = as_text(number) or uri_number.decode("utf-8", "replace")
         caller = parse_uri(self.message.from_uri)
@@ -702,7 +702,7 @@ class Request(ProxyRequest, Server):
             except BadMessage as error:
                 raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
         # the value that an earlier call of this method has set, if any
-        current_value = self.relay_state.header_changes().changed_value(header)
+        current_value = self.forwarding.header_changes().changed_value(header)
         address = parse_name_addr(
             current_value or self.message.value(self.message.first_header_index(header))
         )
@@ -710,7 +710,7 @@ class Request(ProxyRequest, Server):
             user = None if user is None else as_bytes(user)
             host = None if host is None else as_bytes(host)
             uri = uri_with(parse_uri(address.uri if uri is None else uri), user, host, None)
-        self.relay_state.rewrite_dialog_header(header, rewrite_name_addr(address, display, uri))
+        self.forwarding.rewrite_dialog_header(header, rewrite_name_addr(address, display, uri))
 
 
 @cython.no_gc
@@ -740,8 +740,8 @@ class AuthorizeAwaitable:
 
 
 def follow_if_redirected(
-    request: Request, outcome: Outcome | GatewayResult, max_redirects: int
-) -> PendingResult | Coroutine[Any, Any, Outcome | GatewayResult]:
+    request: Request, outcome: RelayOutcome | GatewayResult, max_redirects: int
+) -> AsyncOperation | Coroutine[Any, Any, RelayOutcome | GatewayResult]:
     """Return an awaitable that follows the redirect if `outcome` is a 3xx response.
 
     Any other `outcome` is passed through. For a 2xx the awaitable is already complete, which saves
@@ -749,7 +749,7 @@ def follow_if_redirected(
     """
     if not 200 <= getattr(outcome, "status", 0) < 300:  # a wrong argument fails when awaited
         return follow_redirect(request, outcome, max_redirects)
-    pending = PendingResult()
+    pending = AsyncOperation()
     pending.finish(outcome)
     return pending
 

@@ -7,8 +7,8 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import PendingResult
-from proxy.core.policy_usage import MustAwaitWrapper
+from proxy.core.pending import AsyncOperation
+from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.runner import PolicyRunner, StrOrBytes
 from proxy.features.dialog_tracking.profiles import require_call_tracker
 from proxy.features.home_nodes.forwarding import filter_reachable_bindings
@@ -70,7 +70,7 @@ def every(seconds: float, tag: str = "") -> Callable[[PeriodicJobFunction], Peri
 class Server(_Runner):
     """The operations that every policy function may use, with or without a request.
 
-    This is a mixin for subclasses of `PolicyRunner`: `Request` and `Task`.
+    This is a mixin for subclasses of `PolicyRunner`: `Request` and `PolicyBackgroundTask`.
     """
 
     __slots__ = ()
@@ -90,11 +90,11 @@ class Server(_Runner):
 
     def sleep(self, seconds: float) -> Awaitable[None]:
         """Suspend the policy for up to five minutes, without blocking the worker."""
-        return MustAwaitWrapper("sleep", self.pause(seconds))
+        return MissingAwaitDetector("sleep", self.pause(seconds))
 
     def http_get(self, url: StrOrBytes, timeout: float = 1.0) -> Awaitable[HttpResult]:
         """Send an HTTP GET; await it for the `HttpResult`."""
-        return MustAwaitWrapper(
+        return MissingAwaitDetector(
             "http_get", self._start_http_lookup(as_text(url), None, "", timeout)
         )
 
@@ -110,11 +110,11 @@ class Server(_Runner):
 
     def _start_http_lookup(
         self, url: str, body: bytes | None, content_type: str, timeout: float
-    ) -> PendingResult:
+    ) -> AsyncOperation:
         validate_http_request(url, body, content_type)
         if body is not None:
             self.ensure_worker_owns_request()
-        self.count_policy_operation()
+        self.count_async_operation()
         worker = self.worker
         if HttpLookupClient not in worker.features:
             lookup = HttpLookup()
@@ -144,10 +144,10 @@ class Server(_Runner):
     ) -> Awaitable[SqlResult]:
         if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
-        self.count_policy_operation()
+        self.count_async_operation()
         sql_client = self.worker.features[PolicySqlClient]
         pending = sql_client.start_query(as_text(statement), values, timeout, is_typed)
-        return MustAwaitWrapper("sql_query", pending)
+        return MissingAwaitDetector("sql_query", pending)
 
     def sql_execute(
         self, statement: StrOrBytes, *, timeout: float = 1.0, **values: SqlParameterValue
@@ -159,8 +159,8 @@ class Server(_Runner):
         if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
         self.ensure_worker_owns_request()
-        self.count_policy_operation()
-        pending: PendingResult = self.worker.features[PolicySqlClient].start_write(
+        self.count_async_operation()
+        pending: AsyncOperation = self.worker.features[PolicySqlClient].start_write(
             as_text(statement), values, timeout
         )
         return pending
@@ -264,7 +264,7 @@ class Server(_Runner):
         return filter_reachable_bindings(worker, phones)
 
 
-class Task(Server, PolicyRunner):
+class PolicyBackgroundTask(Server, PolicyRunner):
     """One run of a policy handler that is not triggered by a SIP request, such as a periodic
     job.
     """

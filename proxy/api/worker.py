@@ -8,7 +8,7 @@ from proxy.api.branch_hook import BranchHandler, BranchHook
 from proxy.api.request import Request
 from proxy.core.context import EventLog, NextHopResolver, ReplyHandler, WorkerContext
 from proxy.core.local_names import ServerIdentity
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.path.edge_proxy import EdgeProxy
@@ -24,7 +24,7 @@ from proxy.transaction.layer import TransactionLayer
 
 def create_worker_context(
     layer: TransactionLayer,
-    signer: Signer,
+    signer: BranchAndRouteSigner,
     identity: ServerIdentity,
     location: LocationTable,
     rules: RegistrarRules,

@@ -22,8 +22,8 @@ when several nodes join.
 from __future__ import annotations
 
 from proxy.cluster.cluster_outbox import ClusterOutbox
-from proxy.cluster.frames import Frame, decode_records
-from proxy.cluster.link import LinkEvent, LinkState, PeerLink
+from proxy.cluster.frames import ClusterFrame, decode_records
+from proxy.cluster.link import PeerLink, ReplicationLinkEvent, ReplicationLinkState
 from proxy.cluster.membership import Membership
 from proxy.cluster.messages import (
     SNAPSHOT_HEADER_STRUCT,
@@ -95,9 +95,10 @@ class AntiEntropy:
             for peer, link in self.link_by_peer.items()
             if not link.is_unresponsive
             and (
-                link.receiver.state in (LinkState.GREETING, LinkState.CATCHING_UP)
+                link.receiver.state
+                in (ReplicationLinkState.GREETING, ReplicationLinkState.CATCHING_UP)
                 or (
-                    link.receiver.state == LinkState.FOLLOWING
+                    link.receiver.state == ReplicationLinkState.FOLLOWING
                     and link.receiver.rejected_future_record_version
                 )
             )
@@ -142,7 +143,7 @@ class AntiEntropy:
             return f"comparing with node {nodes}{reasons}"
         return f"synced: {self.unsynced_reason}" if self.unsynced_reason else "synced"
 
-    def mark_local_replica_complete(self, reason: str) -> None:
+    def mark_initial_sync_complete(self, reason: str) -> None:
         """Mark this node's replicated data as a complete copy of the cluster's data, and log
         `reason`.
 
@@ -157,7 +158,7 @@ class AntiEntropy:
         if self.has_completed_initial_sync or self.incoming_snapshot is not None:
             return
         if not self.link_by_peer:
-            self.mark_local_replica_complete("the only node")
+            self.mark_initial_sync_complete("the only node")
         elif self._peers_with_complete_data():
             # otherwise keep the reason why the last attempt failed
             if not self._snapshot_retry_at_by_peer:
@@ -165,7 +166,7 @@ class AntiEntropy:
         elif not self.settings.is_seed_node:
             self.unsynced_reason = "no node is synced, and this one is not a seed"
         elif now - self.started_at >= self.settings.timers.seed_node_snapshot_wait_ms:
-            self.mark_local_replica_complete("a seed, and no node was synced")
+            self.mark_initial_sync_complete("a seed, and no node was synced")
         else:
             self.unsynced_reason = "a seed, waiting for a donor"
 
@@ -273,7 +274,9 @@ class AntiEntropy:
         link.unanswered_request_count += 1
         self.outbox.send_frame(link, FrameKind.SNAPSHOT_REQUEST, 0, request.encode())
 
-    def on_snapshot_deferred(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_snapshot_deferred(
+        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
+    ) -> None:
         """Handle a peer's reply that it is too busy to send a snapshot (a SNAPSHOT_DEFERRED frame).
 
         The snapshot is requested again after a delay.
@@ -288,7 +291,7 @@ class AntiEntropy:
         self._set_unsynced_reason(f"node {link.peer_node_id} is busy with another snapshot")
         self.incoming_snapshot = None
 
-    def on_snapshot(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_snapshot(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Store the records of a snapshot frame from the peer that this node is syncing from.
 
         A frame that arrives out of order is not applied; the peer retransmits it.
@@ -303,7 +306,7 @@ class AntiEntropy:
         if in_order:
             applied = self.replication.apply_records(link, records, wall_ms)
             if applied <= 0:
-                link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
+                link.receiver.handle_event(ReplicationLinkEvent.CHANGES_MISSED)
                 self._abort_incoming_snapshot(now, link.replication_stall_reason)
                 link.receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
                 return
@@ -343,7 +346,7 @@ class AntiEntropy:
         ack = SnapshotAck(request_id, has_gap)
         self.outbox.send_frame(link, FrameKind.SNAPSHOT_ACK, next_frame_number, ack.encode())
 
-    def on_snapshot_end(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_snapshot_end(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Handle a peer's SNAPSHOT_END frame, which ends the snapshot that this node is receiving.
 
         The snapshot is complete if the record count and digest in the frame match the received
@@ -376,7 +379,7 @@ class AntiEntropy:
         if not link.receiver.has_missed_changes:
             link.replication_stall_reason = ""
             link.receiver.rejected_future_record_version = 0
-            link.receiver.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
+            link.receiver.handle_event(ReplicationLinkEvent.SNAPSHOT_COMPLETED)
             link.receiver.next_resync_at = now + self.settings.timers.resync_interval_ms
         link.is_ack_pending = True
         self.last_snapshot_summary = {
@@ -388,7 +391,7 @@ class AntiEntropy:
         self.outbox.counters["snapshots"] += 1
         self.outbox.counters["repaired"] += snapshot.changed_record_count
         if snapshot.is_source_node_synced and not self.has_completed_initial_sync:
-            self.mark_local_replica_complete(
+            self.mark_initial_sync_complete(
                 f"by a snapshot of node {snapshot.source_node}, {snapshot.record_count} records"
             )
 
@@ -407,12 +410,14 @@ class AntiEntropy:
             if link.receiver.rejected_future_record_version:
                 link.receiver.rejected_future_record_version = 0
                 link.replication_stall_reason = ""
-            if link.receiver.state == LinkState.FOLLOWING:
+            if link.receiver.state == ReplicationLinkState.FOLLOWING:
                 link.receiver.next_resync_at = now + self.settings.timers.resync_interval_ms
 
     # -- serving snapshots -------------------------------------------------------------------------
 
-    def on_snapshot_request(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_snapshot_request(
+        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
+    ) -> None:
         """Handle a peer's request for a snapshot of this node's data (a SNAPSHOT_REQUEST frame).
 
         The snapshot is queued to start in the next event loop iteration. If this node is busy, it
@@ -461,7 +466,7 @@ class AntiEntropy:
             peer, request.request_id, bucket_mask, self.replication.disabled_tables, now
         )
 
-    def on_snapshot_ack(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_snapshot_ack(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Handle a peer's acknowledgement (SNAPSHOT_ACK) of the snapshot frames that this node
         sent.
 

@@ -18,8 +18,8 @@ from dataclasses import replace
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.counts import ClusterWideCounts
-from proxy.cluster.frames import Frame, decode_frame
-from proxy.cluster.link import LinkEvent, LinkState, PeerLink
+from proxy.cluster.frames import ClusterFrame, decode_frame
+from proxy.cluster.link import PeerLink, ReplicationLinkEvent, ReplicationLinkState
 from proxy.cluster.membership import Membership
 from proxy.cluster.messages import ClusterHeartbeat, FrameKind, ProfileAndRateCountsReport
 from proxy.cluster.quotas import ChannelCounters, QuotaCoordinator
@@ -31,7 +31,7 @@ from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
 
-FrameHandler = Callable[[PeerLink, Frame, int, int], None]
+FrameHandler = Callable[[PeerLink, ClusterFrame, int, int], None]
 _HOUSEKEEPING_INTERVAL_MS = 1_000
 # the heartbeat fields that describe the node's state
 _HEARTBEAT_NODE_STATE_SLICE = slice(
@@ -142,7 +142,7 @@ class Cluster:
             self.outbox.counters["bad_frames"] += 1
             self.outbox.log_event("bad frame", str(error))
 
-    def _dispatch_frame(self, frame: Frame, now: int, wall_ms: int) -> None:
+    def _dispatch_frame(self, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         link = self.link_by_peer.get(frame.sender_node_id)
         if frame.cluster_id != self.settings.cluster or link is None:
             raise BadClusterFrame(
@@ -162,7 +162,7 @@ class Cluster:
                 self._next_link_check_at = -1
             handler(link, frame, now, wall_ms)
 
-    def _relay_frame(self, frame: Frame, now: int) -> None:
+    def _relay_frame(self, frame: ClusterFrame, now: int) -> None:
         """Forward a cluster frame between two peers that have no direct link to each other. A frame
         is relayed at most once.
         """
@@ -175,7 +175,7 @@ class Cluster:
         if self.enabled and self.membership.has_two_way_link(frame.destination_node_id, now):
             self.outbox.queue_relayed_frame(frame)
 
-    def _check_peer_epoch(self, link: PeerLink, frame: Frame) -> bool:
+    def _check_peer_epoch(self, link: PeerLink, frame: ClusterFrame) -> bool:
         """Return False if the frame is from an earlier epoch (process run) of the peer.
 
         A frame with a higher epoch resets the link, because the peer has restarted.
@@ -192,7 +192,7 @@ class Cluster:
         receiver.applied_change_position = 0
         receiver.hello_retry_at = 0
         receiver.rejected_future_record_version = 0
-        receiver.handle_event(LinkEvent.PEER_RESTARTED)
+        receiver.handle_event(ReplicationLinkEvent.PEER_RESTARTED)
         link.sender.stop_sending()
         link.is_ack_pending = link.needs_retransmission = False
         self.anti_entropy.abort_snapshots_with_peer(link.peer_node_id)
@@ -295,14 +295,14 @@ class Cluster:
             link.hello_wait_started_at = now
         link.next_hop_node_id = hop
         receiver = link.receiver
-        if hop and receiver.state == LinkState.DOWN:
-            receiver.handle_event(LinkEvent.PEER_REACHABLE)
+        if hop and receiver.state == ReplicationLinkState.DOWN:
+            receiver.handle_event(ReplicationLinkEvent.PEER_REACHABLE)
             receiver.hello_retry_at = link.unanswered_request_count = 0
             # the peer has not received our counts
             self._next_usage_report_at = self._next_full_usage_report_at = -1
             self.outbox.log_event("node up", f"node {link.peer_node_id}")
-        elif not hop and receiver.state != LinkState.DOWN:
-            receiver.handle_event(LinkEvent.PEER_UNREACHABLE)
+        elif not hop and receiver.state != ReplicationLinkState.DOWN:
+            receiver.handle_event(ReplicationLinkEvent.PEER_UNREACHABLE)
             link.sender.stop_sending()
             self.anti_entropy.abort_snapshots_with_peer(link.peer_node_id)
             self.outbox.log_event("node down", f"node {link.peer_node_id}")
@@ -338,7 +338,7 @@ class Cluster:
             tuple(self.link_by_peer), self._heartbeat_sequence, heartbeat.encode()
         )
 
-    def _on_heartbeat(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def _on_heartbeat(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         heartbeat = ClusterHeartbeat.decode(frame.body)
         previous = self.membership.peers[link.peer_node_id].last_heartbeat
         if (
@@ -372,7 +372,9 @@ class Cluster:
                 text = f"{name} is held by {active_node or 'no node'} since {epoch}"
                 self.outbox.log_event("sharing tag changed", text)
 
-    def _on_peer_shutdown(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def _on_peer_shutdown(
+        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
+    ) -> None:
         self.membership.mark_down(link.peer_node_id)
         self.profile_and_rate_limit_counts.drop_node_counts(link.peer_node_id)
         if frame.body[:1] == b"\1":
@@ -415,7 +417,7 @@ class Cluster:
             self._next_usage_report_at = max(self._next_usage_report_at, self._next_heartbeat_at)
         if now >= self._next_housekeeping_at:
             self._next_housekeeping_at = now + _HOUSEKEEPING_INTERVAL_MS
-            self.profile_and_rate_limit_counts.expire_peer_counts(now)
+            self.profile_and_rate_limit_counts.expire_counts_from_peers(now)
         if now >= self._next_full_usage_report_at:
             self._next_full_usage_report_at = now + timers.all_limit_counts_interval_ms
             all_counts = self.profile_and_rate_limit_counts.collect_counts_for_full_refresh()
@@ -429,9 +431,11 @@ class Cluster:
             for link in self.link_by_peer.values():
                 self.outbox.send_frame(link, FrameKind.COUNTS, self._usage_report_sequence, body)
 
-    def _on_usage_counts_report(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def _on_usage_counts_report(
+        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
+    ) -> None:
         counts_report = ProfileAndRateCountsReport.decode(frame.body)
-        rejected_count = self.profile_and_rate_limit_counts.on_peer_counts(
+        rejected_count = self.profile_and_rate_limit_counts.on_counts_from_peer(
             link.peer_node_id,
             frame.sender_start_epoch,
             frame.sequence,
@@ -466,7 +470,7 @@ class Cluster:
         has_live_peer = False
         for link in self.link_by_peer.values():
             if link.receiver.accepts_changes:
-                link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
+                link.receiver.handle_event(ReplicationLinkEvent.CHANGES_MISSED)
                 link.receiver.next_resync_at = now
                 has_live_peer = True
         self._next_link_check_at = -1

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections import Counter
 from zlib import crc32
 
-from proxy.cluster.frames import Frame, encode_frame
+from proxy.cluster.frames import ClusterFrame, encode_frame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
@@ -64,7 +64,7 @@ class ClusterOutbox:
         for peer in peers:
             self._queue_frame(peer, HEARTBEAT_SOCKET_ID, FrameKind.BYE, peer, 0, body, -1)
 
-    def queue_relayed_frame(self, frame: Frame) -> None:
+    def queue_relayed_frame(self, frame: ClusterFrame) -> None:
         """Queue a frame for relaying between two nodes that have no direct link."""
         frame.relay_hop_count += 1
         self.frames_to_send.append((frame.destination_node_id, DATA_SOCKET_ID, encode_frame(frame)))
@@ -81,7 +81,7 @@ class ClusterOutbox:
         body_crc: int,
     ) -> None:
         settings = self.settings
-        frame = Frame(
+        frame = ClusterFrame(
             kind, settings.cluster, settings.node, peer, self.node_start_epoch, sequence, body
         )
         self.frames_to_send.append((next_hop, channel, encode_frame(frame, body_crc)))

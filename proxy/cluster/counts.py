@@ -85,7 +85,7 @@ class ClusterWideCounts:
         self._zero_counts_to_resend.clear()
         return [(kind, name, count) for (kind, name), count in counts.items()]
 
-    def on_peer_counts(
+    def on_counts_from_peer(
         self, node: int, epoch: int, sequence: int, counts: list[tuple[int, bytes, int]], now: int
     ) -> int:
         """Store the dialog profile and rate-limit counts received from a peer.
@@ -137,7 +137,7 @@ class ClusterWideCounts:
         if node in self._counts_by_peer:
             self._drop_peer_counts(node, list(self._counts_by_peer[node].counts))
 
-    def expire_peer_counts(self, now: int) -> None:
+    def expire_counts_from_peers(self, now: int) -> None:
         """Discard the dialog profile and rate-limit counts that peers have not refreshed in
         time.
         """

@@ -72,7 +72,7 @@ _MAX_RECORD_KEY_BYTES = bounds.MAX_REPLICATED_KEY_BYTES
 _MAX_RECORD_BODY_BYTES = bounds.MAX_REPLICATED_RECORD_BYTES
 
 
-class Frame:
+class ClusterFrame:
     """A decoded message between cluster nodes: its type, sender, destination, sequence number and
     body. It also carries the sender's start epoch, a number that identifies the sender's current
     process run.
@@ -117,7 +117,7 @@ class Frame:
         )
 
 
-def encode_frame(frame: Frame, body_crc: int = -1) -> bytes:
+def encode_frame(frame: ClusterFrame, body_crc: int = -1) -> bytes:
     """Serialize a cluster frame. Pass `body_crc` if the body's CRC-32 is already known."""
     head = FRAME_HEADER_STRUCT.pack(
         FRAME_MAGIC,
@@ -139,7 +139,7 @@ def encode_frame(frame: Frame, body_crc: int = -1) -> bytes:
     return b"".join((head, crc32(head).to_bytes(4, "little"), frame.body))
 
 
-def decode_frame(data: bytes) -> Frame:
+def decode_frame(data: bytes) -> ClusterFrame:
     """Parse and validate a cluster frame; raise `BadClusterFrame` if it is malformed."""
     size = len(data)
     if not FRAME_HEADER_BYTES <= size <= bounds.MAX_CLUSTER_FRAME_BYTES:
@@ -164,7 +164,7 @@ def decode_frame(data: bytes) -> Frame:
         raise BadClusterFrame("the checksum of a frame's body is wrong")
     if sender == 0 or epoch == 0:
         raise BadClusterFrame("the frame has no sender")
-    return Frame(kind, cluster, sender, destination, epoch, sequence, body, hops)
+    return ClusterFrame(kind, cluster, sender, destination, epoch, sequence, body, hops)
 
 
 def encode_records(body_prefix: bytes, records: list[ReplicatedRecord]) -> bytes:

@@ -22,7 +22,7 @@ REJECTED_PEER_LOG_INTERVAL_MS = 60_000
 _MAX_UNANSWERED_PEER_REQUESTS = 8
 
 
-class LinkState(IntEnum):
+class ReplicationLinkState(IntEnum):
     """The state of replication from one peer to this node: down, in the handshake, catching up on
     missed changes, or up to date.
     """
@@ -33,8 +33,10 @@ class LinkState(IntEnum):
     FOLLOWING = 3
 
 
-class LinkEvent(IntEnum):
-    """Events that change the state of receiving a peer's replicated changes (`LinkState`)."""
+class ReplicationLinkEvent(IntEnum):
+    """Events that change the state of receiving a peer's replicated changes
+    (`ReplicationLinkState`).
+    """
 
     PEER_REACHABLE = 0  # the peer became reachable
     PEER_UNREACHABLE = 1  # the peer became unreachable
@@ -46,8 +48,8 @@ class LinkEvent(IntEnum):
     SNAPSHOT_COMPLETED = 6  # a complete snapshot arrived and no change was missed meanwhile
 
 
-_DOWN, _GREETING, _CATCHING_UP, _FOLLOWING = LinkState
-# The next state for each state and event. The columns are in the order of `LinkEvent`.
+_DOWN, _GREETING, _CATCHING_UP, _FOLLOWING = ReplicationLinkState
+# The next state for each state and event. The columns are in the order of `ReplicationLinkEvent`.
 # fmt: off
 LINK_TRANSITIONS = {
     #              reachable     lost   restarted  resumed       not resumed
@@ -64,13 +66,13 @@ LINK_TRANSITIONS = {
 # fmt: on
 
 
-class LinkReceiver:
+class ReplicationReceiver:
     """The receiving side of replication with one peer: how many of the peer's record changes this
     node has applied.
     """
 
     def __init__(self) -> None:
-        self.state = LinkState.DOWN
+        self.state = ReplicationLinkState.DOWN
         self.peer_start_epoch = 0  # the peer's latest known epoch
         self.applied_change_position = 0
         # True if resuming from `applied_change_position` would miss nothing
@@ -82,16 +84,16 @@ class LinkReceiver:
         # version that was too far ahead of the local clock, or 0
         self.rejected_future_record_version = 0
 
-    def handle_event(self, event: LinkEvent) -> LinkState:
+    def handle_event(self, event: ReplicationLinkEvent) -> ReplicationLinkState:
         """Update the state of replication from the peer for an event, and return the new state."""
         self.state = LINK_TRANSITIONS[self.state][event]
-        self.has_missed_changes |= event == LinkEvent.CHANGES_MISSED
-        if self.state == LinkState.FOLLOWING:
+        self.has_missed_changes |= event == ReplicationLinkEvent.CHANGES_MISSED
+        if self.state == ReplicationLinkState.FOLLOWING:
             self.can_resume_replication = True
         elif event in (
-            LinkEvent.PEER_RESTARTED,
-            LinkEvent.REPLICATION_NOT_RESUMED,
-            LinkEvent.CHANGES_MISSED,
+            ReplicationLinkEvent.PEER_RESTARTED,
+            ReplicationLinkEvent.REPLICATION_NOT_RESUMED,
+            ReplicationLinkEvent.CHANGES_MISSED,
         ):
             self.can_resume_replication = False
         return self.state
@@ -99,7 +101,7 @@ class LinkReceiver:
     @property
     def accepts_changes(self) -> bool:
         """True if the replication handshake with the peer is done, so its changes are accepted."""
-        return self.state >= LinkState.CATCHING_UP
+        return self.state >= ReplicationLinkState.CATCHING_UP
 
     def check_batch_order(self, start_position: int, end_position: int) -> int:
         """Check whether a batch of replicated changes from the peer is the next one expected.
@@ -114,7 +116,7 @@ class LinkReceiver:
         return 1 if end_position > self.applied_change_position else 0
 
 
-class LinkSender:
+class ReplicationSender:
     """The sending side of replication with one peer: which record changes were sent and which the
     peer has acknowledged.
     """
@@ -256,8 +258,8 @@ class PeerLink:
 
     def __init__(self, peer_node_id: int, timers: ClusterTimers, window: int) -> None:
         self.peer_node_id = peer_node_id
-        self.receiver = LinkReceiver()
-        self.sender = LinkSender(timers, window)
+        self.receiver = ReplicationReceiver()
+        self.sender = ReplicationSender(timers, window)
         self.next_hop_node_id = 0
         self.hello_wait_started_at = 0  # start of the wait for the peer's HELLO
         self.is_ack_pending = False
@@ -288,9 +290,9 @@ class PeerLink:
         That lasts until a cluster frame arrives or the route to the peer changes.
         """
         if not self.next_hop_node_id:
-            return self.receiver.state == LinkState.DOWN
+            return self.receiver.state == ReplicationLinkState.DOWN
         is_following = (
-            self.receiver.state == LinkState.FOLLOWING
+            self.receiver.state == ReplicationLinkState.FOLLOWING
             and not self.receiver.rejected_future_record_version
         )
         return is_following and self.sender.is_peer_synced and not self.sender.frames_in_flight

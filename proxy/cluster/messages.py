@@ -170,7 +170,7 @@ class FrameKind(IntEnum):
     HEALTH = 30
 
 
-class Hello(NamedTuple):
+class HelloMessage(NamedTuple):
     """Cluster message (HELLO) with which a node subscribes to a peer's record changes.
 
     It states up to which position the sender already has that peer's changes, so that the peer can
@@ -215,7 +215,7 @@ class Hello(NamedTuple):
         )
 
     @classmethod
-    def decode(cls, body: bytes) -> Hello:
+    def decode(cls, body: bytes) -> HelloMessage:
         """Parse the body of a HELLO frame, with which a peer subscribes to this node's record
         changes.
         """
@@ -230,7 +230,7 @@ class Hello(NamedTuple):
         return cls(hello_id, epoch, position, wall_ms, tuple(tables), fingerprint, *capabilities)
 
 
-class Welcome(NamedTuple):
+class WelcomeMessage(NamedTuple):
     """Cluster message that accepts a peer's subscription (HELLO) to the sender's record changes.
 
     The changes follow from `change_stream_start_position`. Unless `is_replication_resumed` is set,
@@ -249,7 +249,7 @@ class Welcome(NamedTuple):
         )
 
     @classmethod
-    def decode(cls, body: bytes) -> Welcome:
+    def decode(cls, body: bytes) -> WelcomeMessage:
         """Parse the body of a WELCOME frame, with which a peer accepts this node's subscription to
         its record changes.
         """

@@ -13,7 +13,7 @@ from typing import Final
 from zlib import crc32
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.link import LinkState, PeerLink
+from proxy.cluster.link import PeerLink, ReplicationLinkState
 from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
 from proxy.cluster.messages import MAX_STEADY_CLOCK_MS
 from proxy.shm.shared_cluster_state import (
@@ -118,7 +118,7 @@ class PeerDialogSyncTracker:
         return PEERS_RESYNC_PENDING if now < self._lost_peer_wait_ends_at else PEERS_IN_SYNC
 
     def _is_caught_up_with_peer(self, link: PeerLink) -> bool:
-        is_following = link.receiver.state == LinkState.FOLLOWING
+        is_following = link.receiver.state == ReplicationLinkState.FOLLOWING
         return (
             is_following
             and self._synced_start_epoch_by_peer.get(link.peer_node_id)
@@ -139,7 +139,7 @@ class PeerDialogSyncTracker:
         if self._is_caught_up_with_peer(link):
             return
         self._synced_start_epoch_by_peer.pop(link.peer_node_id, None)
-        if link.receiver.state != LinkState.FOLLOWING:
+        if link.receiver.state != ReplicationLinkState.FOLLOWING:
             self._reconnect_times_by_peer.pop(link.peer_node_id, None)
             return
         last_heartbeat = self.cluster.membership.peers[link.peer_node_id].last_heartbeat

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 
-class ChannelDemand(NamedTuple):
+class NodeChannelUsage(NamedTuple):
     """One node's share of a gateway's concurrent call limit, with its active calls and recently
     rejected calls.
     """
@@ -32,7 +32,7 @@ class ChannelDemand(NamedTuple):
         return max(self.quota, self.active_calls)
 
 
-def compute_desired_quotas(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
+def compute_desired_quotas(channels: int, demands: Sequence[NodeChannelUsage]) -> list[int]:
     """Divide a gateway's `channels` among the nodes and return each node's target quota.
 
     Changes cause cluster traffic, so the quotas are kept until a node runs short or a channel
@@ -46,7 +46,7 @@ def compute_desired_quotas(channels: int, demands: Sequence[ChannelDemand]) -> l
     return quotas
 
 
-def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
+def compute_grantable_quotas(channels: int, demands: Sequence[NodeChannelUsage]) -> list[int]:
     """Return the share of a gateway's channels that each node can be given right now.
 
     A node may get less than its target quota until other nodes have released channels. The total
@@ -62,7 +62,7 @@ def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) ->
     return quotas
 
 
-def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
+def _needs_more_quota(demand: NodeChannelUsage, quota: int) -> bool:
     """Return True if a node's share of a gateway's call limit should be raised to `quota`.
 
     `demand` holds the node's current share and usage. The raise is worthwhile if it more than
@@ -75,7 +75,7 @@ def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
     )
 
 
-def _split_evenly(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
+def _split_evenly(channels: int, demands: Sequence[NodeChannelUsage]) -> list[int]:
     """Give each node the channels of its active calls and split the remainder evenly.
 
     Nodes that recently had to reject calls get their share of the remainder first. If the remainder

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.quota_division import ChannelDemand, compute_grantable_quotas
+from proxy.cluster.quota_division import NodeChannelUsage, compute_grantable_quotas
 from proxy.cluster.quota_messages import (
     GatewayQuotaReport,
     QuotaAssignment,
@@ -58,7 +58,7 @@ class LocalGatewayQuota:
             gateway_name,
             self.last_assignment_serial,
             limit,
-            ChannelDemand(self.quota, calls, rejected),
+            NodeChannelUsage(self.quota, calls, rejected),
             orphaned,
         )
 

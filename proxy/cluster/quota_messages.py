@@ -25,7 +25,7 @@ from struct import Struct
 from typing import NamedTuple
 
 from proxy.cluster.messages import read_bytes, unpack
-from proxy.cluster.quota_division import ChannelDemand
+from proxy.cluster.quota_division import NodeChannelUsage
 from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
 
@@ -43,7 +43,7 @@ class GatewayQuotaReport(NamedTuple):
     gateway_name: bytes
     last_assignment_serial: int  # serial number of the last assignment applied
     max_calls: int  # the gateway's total call limit, as the node knows it
-    channel_demand: ChannelDemand
+    channel_demand: NodeChannelUsage
     active_calls_of_down_nodes: int  # calls still active that were routed by nodes that are gone
 
 
@@ -84,7 +84,7 @@ class QuotaReportMessage(NamedTuple):
                 _QUOTA_REPORT_ENTRY_STRUCT, body, offset
             )
             offset += _QUOTA_REPORT_ENTRY_STRUCT.size
-            channel_demand = ChannelDemand(quota, calls, rejected)
+            channel_demand = NodeChannelUsage(quota, calls, rejected)
             reports.append(
                 GatewayQuotaReport(
                     read_bytes(body, offset, size), serial, limit, channel_demand, orphaned

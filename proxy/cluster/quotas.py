@@ -26,7 +26,7 @@ from collections.abc import Iterable, Mapping
 from typing import Protocol
 
 from proxy.cluster.cluster_outbox import ClusterOutbox
-from proxy.cluster.frames import Frame
+from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.quota_leader import (
@@ -310,7 +310,7 @@ class QuotaCoordinator:
         )
         self.outbox.send_frame(link, FrameKind.QUOTA_REPORT, 0, message.encode())
 
-    def on_quota_report(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_quota_report(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Store a peer's report of its gateway channel quotas and usage (a QUOTA_REPORT frame).
 
         If this node is the leader, it then recomputes the quotas of the reported gateways.
@@ -327,7 +327,9 @@ class QuotaCoordinator:
         if self.leader_node_id == message.leader_node_id == self.settings.node:
             self._assign_quotas([gateway.gateway_name for gateway in message.gateway_reports], now)
 
-    def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_quota_assignment(
+        self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
+    ) -> None:
         """Apply this node's new shares of the gateways' concurrent call limits, which the leader
         node has sent in a QUOTA_ASSIGNMENT frame.
         """

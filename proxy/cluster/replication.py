@@ -16,19 +16,24 @@ from proxy.cluster.backlog import BacklogEntry, ReplicationBacklog
 from proxy.cluster.change_encoder import ChangeEncoder, EncodedChangeBatch
 from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.cluster.frames import Frame, ReplicatedRecord, decode_records, encode_records
-from proxy.cluster.link import REJECTED_PEER_LOG_INTERVAL_MS, LinkEvent, LinkState, PeerLink
+from proxy.cluster.frames import ClusterFrame, ReplicatedRecord, decode_records, encode_records
+from proxy.cluster.link import (
+    REJECTED_PEER_LOG_INTERVAL_MS,
+    PeerLink,
+    ReplicationLinkEvent,
+    ReplicationLinkState,
+)
 from proxy.cluster.membership import Membership
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     FrameKind,
-    Hello,
+    HelloMessage,
     ReplicationAck,
-    Welcome,
+    WelcomeMessage,
     unpack,
 )
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs, ReplicatedTables
+from proxy.cluster.store import CHANGES_LOST_SENTINEL, RecordExpiryCutoffs, ReplicatedTables
 from proxy.errors import BadClusterFrame, LockTimeout, RecordVersionForDeltaMissing, TableFull
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
@@ -149,7 +154,7 @@ class Replication:
     def schedule_resync(self, now: int) -> None:
         """Schedule an immediate data comparison with every peer, to fetch missing records."""
         for link in self.link_by_peer.values():
-            link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
+            link.receiver.handle_event(ReplicationLinkEvent.CHANGES_MISSED)
             link.receiver.next_resync_at = now
 
     def _restart_checksum_scan(self) -> None:
@@ -222,7 +227,7 @@ class Replication:
             link,
             FrameKind.WELCOME,
             0,
-            Welcome(0, self.backlog_of_local_changes.next_change_position, False).encode(),
+            WelcomeMessage(0, self.backlog_of_local_changes.next_change_position, False).encode(),
         )
         self.frame_and_log_outbox.counters["skips"] += 1
 
@@ -314,7 +319,7 @@ class Replication:
     def send_hello(self, link: PeerLink, now: int, wall_ms: int) -> None:
         """Send or retransmit HELLO to subscribe to a peer's changes."""
         receiver = link.receiver
-        if receiver.state != LinkState.GREETING or now < receiver.hello_retry_at:
+        if receiver.state != ReplicationLinkState.GREETING or now < receiver.hello_retry_at:
             return
         # otherwise keep the ID, because the response may be in flight
         if not receiver.hello_retry_at:
@@ -326,7 +331,7 @@ class Replication:
         tables, fingerprint = tuple(sorted(self.settings.tables)), self.settings.secret_fingerprint
         resume_point = (receiver.last_hello_id, epoch, receiver.applied_change_position, wall_ms)
         optional_tables = self.settings.optional_tables
-        hello = Hello(
+        hello = HelloMessage(
             *resume_point,
             tables,
             fingerprint,
@@ -357,13 +362,13 @@ class Replication:
             self._skip_unsent_changes_for_peer(link, now)
             self.frame_and_log_outbox.counters["reminders"] += 1
 
-    def on_hello(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_hello(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Handle a peer's HELLO frame, which subscribes to this node's record changes.
 
         The changes resume at the position that the peer gives, if possible, and otherwise start at
         the newest change. A WELCOME frame tells the peer which.
         """
-        hello = Hello.decode(frame.body)
+        hello = HelloMessage.decode(frame.body)
         link.hello_wait_started_at = now
         link.supports_opensips_dialog_ids = hello.supports_opensips_dialog_ids
         link.supports_gateway_quotas = hello.supports_gateway_quotas
@@ -382,10 +387,10 @@ class Replication:
         )
         start = hello.received_change_position if is_resumed else backlog.next_change_position
         link.sender.start_sending(start, now)
-        welcome = Welcome(hello.hello_id, start, is_resumed)
+        welcome = WelcomeMessage(hello.hello_id, start, is_resumed)
         self.frame_and_log_outbox.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
 
-    def _incompatibility_reason(self, hello: Hello) -> str:
+    def _incompatibility_reason(self, hello: HelloMessage) -> str:
         """Return why the peer that sent this HELLO frame cannot replicate with this node, or "" if
         it can.
         """
@@ -413,12 +418,12 @@ class Replication:
                 "node rejected", f"node {link.peer_node_id}: {link.replication_stall_reason}"
             )
 
-    def on_welcome(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_welcome(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Handle a peer's WELCOME frame, which says from which position it will send its changes.
 
         If this node lacks earlier changes, it must fetch them with a snapshot.
         """
-        welcome = Welcome.decode(frame.body)
+        welcome = WelcomeMessage.decode(frame.body)
         receiver = link.receiver
         if welcome.hello_id == 0:
             if (
@@ -427,7 +432,7 @@ class Replication:
             ):
                 receiver.applied_change_position = welcome.change_stream_start_position
                 receiver.next_resync_at = now
-                receiver.handle_event(LinkEvent.CHANGES_MISSED)
+                receiver.handle_event(ReplicationLinkEvent.CHANGES_MISSED)
                 self.frame_and_log_outbox.counters["skipped"] += 1
             elif (
                 receiver.accepts_changes
@@ -435,20 +440,23 @@ class Replication:
             ):
                 link.is_ack_pending = True  # nothing is missing
             return
-        if receiver.state != LinkState.GREETING or welcome.hello_id != receiver.last_hello_id:
+        if (
+            receiver.state != ReplicationLinkState.GREETING
+            or welcome.hello_id != receiver.last_hello_id
+        ):
             return
         if welcome.is_replication_resumed and receiver.can_resume_replication:
             receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
-            receiver.handle_event(LinkEvent.REPLICATION_RESUMED)
+            receiver.handle_event(ReplicationLinkEvent.REPLICATION_RESUMED)
         else:
             receiver.applied_change_position = welcome.change_stream_start_position
             receiver.next_resync_at = now
-            receiver.handle_event(LinkEvent.REPLICATION_NOT_RESUMED)
+            receiver.handle_event(ReplicationLinkEvent.REPLICATION_NOT_RESUMED)
         link.is_ack_pending = True
 
     # -- changes from peers ------------------------------------------------------------------------
 
-    def on_change_batch(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_change_batch(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Apply a batch of record changes from a peer (a DATA frame) if it is the next in order.
 
         The batch is acknowledged only after its records have been stored.
@@ -468,7 +476,7 @@ class Replication:
             if not applied:
                 if receiver.rejected_future_record_version:
                     return  # no ACK, so the peer retransmits it
-                receiver.handle_event(LinkEvent.CHANGES_MISSED)
+                receiver.handle_event(ReplicationLinkEvent.CHANGES_MISSED)
                 receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
             receiver.applied_change_position = frame.sequence
         link.is_ack_pending = True
@@ -580,7 +588,7 @@ class Replication:
         link.replication_stall_reason = f"its versions lead our clock by {lead_ms} ms"
         self.frame_and_log_outbox.counters["clock_leads"] += 1
 
-    def on_ack(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
+    def on_ack(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         """Handle a peer's acknowledgement of replicated changes (a cluster ACK frame).
 
         More changes can then be sent. If the peer reports a gap, the missing changes are sent
@@ -613,7 +621,7 @@ class Replication:
             return
         receiver = link.receiver
         is_complete = (
-            receiver.state == LinkState.FOLLOWING
+            receiver.state == ReplicationLinkState.FOLLOWING
             and not link.needs_retransmission
             and not self.disabled_tables
         )
@@ -630,12 +638,12 @@ class Replication:
 
     # -- expiry of records and tombstones ----------------------------------------------------------
 
-    def compute_expiry_cutoffs(self, wall_ms: int) -> ExpiryCutoffs:
+    def compute_expiry_cutoffs(self, wall_ms: int) -> RecordExpiryCutoffs:
         """Return the current time and version limits below which replicated records and tombstones
         (deletion markers) count as expired.
         """
         grace_s = max((self.replica_expiry_grace_s(peer) for peer in self.link_by_peer), default=0)
-        return ExpiryCutoffs(
+        return RecordExpiryCutoffs(
             self.settings.node, wall_ms // 1000, grace_s, self.tombstone_cutoff_version(wall_ms)
         )
 

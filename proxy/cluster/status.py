@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.link import LinkState, PeerLink
+from proxy.cluster.link import PeerLink, ReplicationLinkState
 from proxy.cluster.peer_status import describe_peer_status
 
 StatusDict = dict[str, object]
@@ -138,7 +138,7 @@ def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
         "clock_offset_ms": peer_state.clock_offset_ms,
         # The peer's changes not yet applied here, and local changes that it has not acknowledged.
         "behind": max(0, peer_position - receiver.applied_change_position)
-        if receiver.state > LinkState.DOWN
+        if receiver.state > ReplicationLinkState.DOWN
         else None,
         "it_is_behind": cluster.replication.backlog_of_local_changes.next_change_position
         - sender.acked_backlog_position

@@ -13,7 +13,7 @@ from proxy.versions.record_codec import RecordCodec
 CHANGES_LOST_SENTINEL = -1  # result of `ReplicatedTables.read_changes` when a full rescan is needed
 
 
-class ExpiryCutoffs(NamedTuple):
+class RecordExpiryCutoffs(NamedTuple):
     """The time and version limits that decide when a replicated record has expired, and when a
     deletion marker (tombstone) may be dropped.
     """
@@ -53,7 +53,7 @@ class ReplicatedTables(Protocol):
         """Load the memory of these records into the CPU cache before they are merged, for speed."""
 
     def merge_peer_record(
-        self, table: int, key: bytes, body: bytes, cutoffs: ExpiryCutoffs
+        self, table: int, key: bytes, body: bytes, cutoffs: RecordExpiryCutoffs
     ) -> bytes | None:
         """Merge a peer's copy of a record (`body`) into the local one.
 

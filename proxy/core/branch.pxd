@@ -2,7 +2,7 @@ cimport cython
 from proxy.dialog.nat cimport real_address_for_contact
 from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.reply cimport ReplyRewriter
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
@@ -18,7 +18,7 @@ cdef int WWW_AUTHENTICATE
 
 cdef class BranchOwner:
     cdef readonly WorkerContext worker
-    cdef readonly Relay relay
+    cdef readonly ForwardingState forwarding
     cdef public int final_status
     cdef public int status_not_counted_as_ringing
     cdef public bint cancelled

@@ -18,7 +18,7 @@ from proxy.core.branch_states import (
 )
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import NextHopResult
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.reply import ReplyRewriter
 from proxy.dialog.nat import real_address_for_contact
 from proxy.dialog.route_set import remote_target
@@ -47,7 +47,7 @@ class BranchOwner:
     """
 
     worker: WorkerContext
-    relay: Relay
+    forwarding: ForwardingState
     final_status: int  # the final status sent upstream, 0 if none yet
     cancelled: bool
     status_not_counted_as_ringing: int  # an 18x status that does not count as ringing, 0 for none

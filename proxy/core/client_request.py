@@ -33,7 +33,7 @@ def ignore_status(status: int) -> None:
     """Do nothing; this is the result callback for requests whose final status is not needed."""
 
 
-class ClientRequest(TransactionUser):
+class UacRequest(TransactionUser):
     """A request that this server originates as a UAC, with its client transaction.
 
     Args:

@@ -3,10 +3,10 @@ from proxy.versions.hlc cimport HybridClock
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.limits.overload cimport LoadShedder
 from proxy.registrar.save cimport Registrar
-from proxy.core.signing.signer cimport Signer
+from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.core.emergency cimport EmergencyMatcher
 from proxy.core.local_names cimport ServerIdentity
-from proxy.core.pending cimport PendingOperations
+from proxy.core.pending cimport RunningAsyncOperations
 from proxy.core.registry cimport FeatureRegistry
 from proxy.shm.flows cimport FlowTables
 from proxy.shm.process_table cimport Counters
@@ -15,7 +15,7 @@ from proxy.transaction.layer cimport TransactionLayer
 @cython.final
 cdef class WorkerContext:
     cdef readonly TransactionLayer transaction_layer
-    cdef readonly Signer branch_and_route_signer
+    cdef readonly BranchAndRouteSigner branch_and_route_signer
     cdef public ServerIdentity server_identity
     cdef readonly Registrar registrar
     cdef readonly Counters counters
@@ -29,7 +29,7 @@ cdef class WorkerContext:
     cdef public double trying_delay_s
     cdef public double invite_timeout_s
     cdef public EmergencyMatcher emergency_call_matcher
-    cdef readonly PendingOperations pending_policy_operations
+    cdef readonly RunningAsyncOperations pending_policy_operations
     cdef readonly object policy_error_counter
     cdef readonly LoadShedder load_shedder
     cdef public object policy_reply_handler

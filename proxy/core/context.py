@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from proxy.core.emergency import DEFAULT_EMERGENCY_DESTINATIONS, EmergencyMatcher
 from proxy.core.local_names import ServerIdentity
-from proxy.core.pending import PendingOperations
+from proxy.core.pending import RunningAsyncOperations
 from proxy.core.policy_errors import PolicyErrorCounter
 from proxy.core.registry import FeatureRegistry
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.overload import LoadShedder, OverloadRules
 from proxy.registrar.binding import LocationErrorCounts
@@ -73,7 +73,7 @@ class WorkerContext:
     def __init__(
         self,
         transaction_layer: TransactionLayer,
-        branch_and_route_signer: Signer,
+        branch_and_route_signer: BranchAndRouteSigner,
         server_identity: ServerIdentity,
         location: LocationTable,
         rules: RegistrarRules,
@@ -112,7 +112,7 @@ class WorkerContext:
         # the policy's hooks and pending operations
         self.policy_reply_handler: ReplyHandler | None = None  # the policy's function, if defined
         self.policy_error_counter = PolicyErrorCounter()
-        self.pending_policy_operations = PendingOperations(transaction_layer.timers, counters)
+        self.pending_policy_operations = RunningAsyncOperations(transaction_layer.timers, counters)
         # registrar and reachability of phones
         self.record_version_clock = HybridClock()
         self.registrar = Registrar(

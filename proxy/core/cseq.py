@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.sip.digest_client import MAX_CHALLENGES
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message, parse
@@ -13,7 +13,7 @@ CSEQ_OFFSET_ROUTE_PARAM = b";callee-cseq="
 MAX_CSEQ_OFFSET = MAX_CHALLENGES  # each challenge of a gateway adds 1
 
 
-def increase_cseq(relay: Relay, increment: int) -> None:
+def increase_cseq(forwarding: ForwardingState, increment: int) -> None:
     """Increase a forwarded request's CSeq by `increment`, e.g. to resend it with credentials.
 
     The original CSeq is restored in the responses before they are forwarded. An `increment` of 0
@@ -23,12 +23,12 @@ def increase_cseq(relay: Relay, increment: int) -> None:
     The initial INVITE of a tracked call also carries the increment in its Record-Route, for nodes
     that lack the dialog record.
     """
-    message = relay.message
-    relay.original_cseq = message.cseq
+    message = forwarding.message
+    forwarding.original_cseq = message.cseq
     value = b"%d %b" % (message.cseq + increment, message.method.encode())
-    relay.header_changes().set_line_value(message.first_header_index(CSEQ), value)
-    if relay.is_invite and relay.dialog is not None and not message.to_tag:
-        relay.extra_route_params = (
+    forwarding.header_changes().set_line_value(message.first_header_index(CSEQ), value)
+    if forwarding.is_invite and forwarding.dialog is not None and not message.to_tag:
+        forwarding.extra_route_params = (
             b"%b%d" % (CSEQ_OFFSET_ROUTE_PARAM, increment) if increment > 0 else b""
         )
 
@@ -42,11 +42,11 @@ def read_cseq_offset(route: bytes) -> int:
     return shift if shift <= MAX_CSEQ_OFFSET else 0
 
 
-def outgoing_cseq(relay: Relay) -> int:
+def outgoing_cseq(forwarding: ForwardingState) -> int:
     """Return the CSeq number with which a request is forwarded, after this server has changed
     it.
     """
-    return int(relay.header_changes().changed_value(CSEQ).split()[0])
+    return int(forwarding.header_changes().changed_value(CSEQ).split()[0])
 
 
 def response_with_cseq(message: Message, cseq: int) -> Message:

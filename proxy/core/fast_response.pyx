@@ -13,7 +13,7 @@ from libc.string cimport memcmp, memcpy
 
 from proxy.registrar.lookup cimport Target
 from proxy.core.branch cimport Branch
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.fork cimport Fork
 from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address
@@ -68,8 +68,8 @@ cdef unsigned long long SINGLE_VALUE_BITS = header_ids.SINGLE_VALUE_HEADER_BITS
 cdef unsigned long long REQUIRED_BITS = header_ids.REQUIRED_HEADER_BITS
 cdef int RESPONSES_RECEIVED = counters.RESPONSES_RECEIVED
 cdef int STATEFUL_RESPONSES_RECEIVED = counters.STATEFUL_RESPONSES_RECEIVED
-cdef int RECEIVED_1XX = states.Stimulus.RECEIVED_1XX
-cdef int RECEIVED_2XX = states.Stimulus.RECEIVED_2XX
+cdef int RECEIVED_1XX = states.TransactionEvent.RECEIVED_1XX
+cdef int RECEIVED_2XX = states.TransactionEvent.RECEIVED_2XX
 cdef unsigned long long SIP_VERSION_WORD = int.from_bytes(b"SIP/2.0 ", "little")
 cdef unsigned long long TAG_PARAM_WORD = int.from_bytes(b";tag=", "little")
 cdef unsigned long long VIA_WORD = int.from_bytes(b"Via: ", "little")
@@ -194,10 +194,10 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     if branch.client_transaction is not client or type(branch.fork) is not Fork:
         return False
     fork = <Fork>branch.fork
-    if fork.relay is None or fork.original_cseq or fork.response_rewriter is not None:
+    if fork.forwarding is None or fork.original_cseq or fork.response_rewriter is not None:
         return False
     via_start = span_printable(p, 11, end, PRINTABLE_CHARS)
-    via_end = via_end_after_flow(p, branch_start + BRANCH_BYTES, end, fork.relay.source) + 2
+    via_end = via_end_after_flow(p, branch_start + BRANCH_BYTES, end, fork.forwarding.source) + 2
     if via_end == 2:
         return False
     if (
@@ -210,14 +210,14 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
         message = Message.__new__(Message)
         message._init_fields(data)
         record_header_line(message, 0, VIA, via_start, via_start + 5, via_end - 2)
-    if not headers_match_request(p, via_end, end, fork.relay, &offsets, message):
+    if not headers_match_request(p, via_end, end, fork.forwarding, &offsets, message):
         return False
     if offsets.contact and status > 100 and not is_contact_reachable(
         p, &offsets, fork, branch, client
     ):
         return False
     if message is not None:
-        complete_message(message, status, fork.relay.message, client.key)
+        complete_message(message, status, fork.forwarding.message, client.key)
 
     stats = worker.counters
     stats.add(RESPONSES_RECEIVED, 1)
@@ -340,14 +340,14 @@ cdef inline int skip_if_equal(Bytes p, int i, int end, Bytes text, int start, in
 
 
 cdef bint headers_match_request(
-    Bytes p, int i, int end, Relay relay, ResponseOffsets *offsets, Message response
+    Bytes p, int i, int end, ForwardingState forwarding, ResponseOffsets *offsets, Message response
 ) except -1:
     """Return True if a response repeats its request's Via, From, To, Call-ID and CSeq.
 
     All other headers must be well-formed. The scan starts at offset `i`, after this server's own
     Via. If `response` is given, all header lines are recorded in it.
     """
-    cdef Message request = relay.message
+    cdef Message request = forwarding.message
     cdef Bytes q = request.data
     cdef unsigned long long seen_mask = 0
     cdef unsigned long long one = 1
@@ -381,7 +381,7 @@ cdef bint headers_match_request(
             if via < 0:
                 return False
             if via == request._first_line_by_header_id[VIA] - 1:
-                i = skip_if_equal(p, i, end, relay.top_via, 0, <int>PyBytes_GET_SIZE(relay.top_via))
+                i = skip_if_equal(p, i, end, forwarding.top_via, 0, <int>PyBytes_GET_SIZE(forwarding.top_via))
             else:
                 i = skip_if_equal(p, i, end, q, request.value_start[via], request.value_end[via])
             if i < 0:
@@ -461,7 +461,7 @@ cdef bint is_contact_reachable(
     cdef bytes text
     cdef int start, size
     if fork.is_in_dialog and fork.dialog_observer is not None:
-        return fork.relay.message.method == "BYE"  # nothing is sent to that Contact any more
+        return fork.forwarding.message.method == "BYE"  # nothing is sent to that Contact any more
     if target.path:
         return False
     if target.received or fork.is_in_dialog:

@@ -7,7 +7,7 @@ from proxy.core.response_context cimport ResponseContext
 from proxy.core.next_hop.flows cimport phone_address_after_reconnect
 from proxy.core.pending cimport rounded_timeout_s
 from proxy.core.privacy cimport has_privacy_header
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.targets cimport check_destination_allowed
 from proxy.core.loop_detection cimport spiral_count
 from proxy.core.context cimport WorkerContext
@@ -16,7 +16,7 @@ from proxy.sip.message cimport Message, parse
 from proxy.sip.patching cimport build_cancel, build_forwarded_response, build_response
 from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionUser
 
-cdef Relay _FREED_REQUEST_PLACEHOLDER
+cdef ForwardingState _FREED_REQUEST_PLACEHOLDER
 cdef bytes _COMPLETED_ELSEWHERE_REASON_HEADER, _CANCEL_REASON_AFTER_6XX_FORMAT
 cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT_TIMER_ID, CONTACT, RESPONSES_DROPPED
 cdef int FINAL_RESPONSE_RECEIVED, STATUS_FLOW_FAILED
@@ -40,7 +40,7 @@ cdef class Fork(ResponseContext):
     cdef public double response_timeout_s
     cdef public bint continues_after_6xx
     cdef init_fork(
-        self, ForkOwner owner, WorkerContext worker, Relay relay, Transaction server_transaction
+        self, ForkOwner owner, WorkerContext worker, ForwardingState forwarding, Transaction server_transaction
     )
     @cython.locals(groups=list)
     cpdef start(self, list targets, double now)
@@ -56,7 +56,7 @@ cdef class Fork(ResponseContext):
     cpdef start_branch(self, Target target, int max_breadth, double now)
     cpdef on_branch_resolved(self, Branch branch, object dns_result)
     @cython.locals(
-        worker=WorkerContext, relay=Relay, address=Address, listener=int, via_branch=bytes,
+        worker=WorkerContext, forwarding=ForwardingState, address=Address, listener=int, via_branch=bytes,
         datagram=bytes, attempt=int, denied=int, call="unsigned int",
     )
     cpdef send_branch(self, Branch branch, double now)
@@ -106,7 +106,7 @@ cdef class Fork(ResponseContext):
     cpdef _cancel_branch(self, Branch branch, double now)
     @cython.locals(count=int, target=Target, earlier_target=Target, earlier_branch=Branch)
     cpdef int count_earlier_branches_to_target(self, Branch branch) except -1
-    @cython.locals(relay=Relay)
+    @cython.locals(forwarding=ForwardingState)
     cpdef on_no_response_yet(self, double now)
     @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, listener=int)
     cpdef _send_cancel(

@@ -31,7 +31,7 @@ from proxy.core.next_hop.flows import phone_address_after_reconnect
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.pending import rounded_timeout_s
 from proxy.core.privacy import has_privacy_header, identity_removal_edits
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.response_context import ResponseContext
 from proxy.core.targets import check_destination_allowed
 from proxy.errors import BadMessage, NextHopUnreachable
@@ -61,7 +61,7 @@ _CANCEL_REASON_AFTER_6XX_FORMAT = b'Reason: SIP;cause=%d;text="%b"\r\n'
 
 # Replaces the request after its 2xx. If the request were kept for 64*T1, it would take most of a
 # call's memory.
-_FREED_REQUEST_PLACEHOLDER = cast("Relay", None)
+_FREED_REQUEST_PLACEHOLDER = cast("ForwardingState", None)
 
 
 class ForkOwner(TransactionUser):
@@ -83,21 +83,25 @@ class Fork(ResponseContext):
     """All branches of one forwarded request, and the server transaction for their responses."""
 
     def init_fork(
-        self, owner: ForkOwner, worker: WorkerContext, relay: Relay, server_transaction: Transaction
+        self,
+        owner: ForkOwner,
+        worker: WorkerContext,
+        forwarding: ForwardingState,
+        server_transaction: Transaction,
     ) -> None:
         """Initialise a new fork without branches. It replaces `__init__`, whose arguments are
         slower to pass in compiled code.
         """
         self.worker = worker
-        self.relay = relay
+        self.forwarding = forwarding
         self.server_transaction = server_transaction
         self.branches = []
         self.final_status = 0
         self.cancelled = False
         self.cancel_reason_headers = b""  # Reason header lines for our CANCELs (RFC 3326)
-        self.original_cseq = relay.original_cseq
-        self.is_invite = relay.is_invite
-        self.is_in_dialog = len(relay.message.to_tag) > 0
+        self.original_cseq = forwarding.original_cseq
+        self.is_invite = forwarding.is_invite
+        self.is_in_dialog = len(forwarding.message.to_tag) > 0
         self.dialog_key = self.dialog_id = EMPTY_BYTES
         self.dialog_observer = None  # set if the dialog is tracked
         self.response_rewriter = None
@@ -109,7 +113,7 @@ class Fork(ResponseContext):
         self.status_not_counted_as_ringing = 0
         self.first_branch_index_for_best_response = 0  # earlier failures are ignored
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
-        self.hides_topology = relay.topology_hiding_state is not None
+        self.hides_topology = forwarding.topology_hiding_state is not None
         self.response_timeout_s = 0.0  # per-address response timeout in seconds, set by the policy
         self.forwarding_attempt_number = 0
         self.final_response_deadline_ms = 0
@@ -124,23 +128,26 @@ class Fork(ResponseContext):
         `MAX_BRANCHES` targets are used.
         """
         groups = group_by_q(targets)
-        if len(groups) > 1 and self.relay.message.method == "NOTIFY":
+        if len(groups) > 1 and self.forwarding.message.method == "NOTIFY":
             groups = [[target for group in reversed(groups) for target in group]]
         if len(targets) > MAX_BRANCHES:
             excess = len(targets) - MAX_BRANCHES
             self.worker.log.warning(
-                "too many targets", to=self.relay.request_uri, tried=MAX_BRANCHES, left_out=excess
+                "too many targets",
+                to=self.forwarding.request_uri,
+                tried=MAX_BRANCHES,
+                left_out=excess,
             )
         self.untried_q_value_groups = (
             self.untried_q_value_groups + groups if self.untried_q_value_groups else groups
         )
-        if len(groups) > 1 and spiral_count(self.relay):
+        if len(groups) > 1 and spiral_count(self.forwarding):
             self.q_groups_sharing_max_breadth = len(groups)
         self._start_next_q_value_group(now)
 
     def start_single_target(self, target: Target, now: float) -> None:
         """Forward the request to a single target; a fast path for `start`."""
-        breadth = self.relay.max_breadth()
+        breadth = self.forwarding.max_breadth()
         self.open_branch_count += 1
         if breadth < self.open_branch_count:
             self._fail_max_breadth_exceeded(target, now)
@@ -156,7 +163,7 @@ class Fork(ResponseContext):
         Otherwise AoRs whose contacts point at each other could multiply the request through serial
         forking, just as through parallel forking.
         """
-        breadth = self.relay.max_breadth() // self.q_groups_sharing_max_breadth
+        breadth = self.forwarding.max_breadth() // self.q_groups_sharing_max_breadth
         if not self.untried_q_value_groups:
             return
         group = self.untried_q_value_groups.pop()
@@ -212,10 +219,10 @@ class Fork(ResponseContext):
                 if feature.delay_branch(branch, now):
                     return
         try:
-            address = self.relay.resolve_target(target, branch)
+            address = self.forwarding.resolve_target(target, branch)
         except (BadMessage, NextHopUnreachable) as error:
             self.worker.log.debug("target unusable", target=target.uri, error=str(error))
-            is_sip_scheme = self.relay.request_uri[:4].lower() == b"sip:"
+            is_sip_scheme = self.forwarding.request_uri[:4].lower() == b"sip:"
             self.close_branch(branch, 503 if is_sip_scheme else 416, None, now)  # §16.3 step 2
             return
         if address is not None:
@@ -251,7 +258,7 @@ class Fork(ResponseContext):
     def send_branch(self, branch: Branch, now: float) -> None:
         """Send a branch's request to its current address."""
         worker = self.worker
-        relay = self.relay
+        forwarding = self.forwarding
         if branch.callback_instead_of_resending is not None:
             branch.callback_instead_of_resending(branch, now)
             return
@@ -259,12 +266,12 @@ class Fork(ResponseContext):
         if address is None:
             address = branch.resolved_addresses[branch.resolved_address_index]
         denied = check_destination_allowed(
-            relay, branch.target, address, branch.address_without_dns_lookup is None
+            forwarding, branch.target, address, branch.address_without_dns_lookup is None
         )
         if denied:
             self.close_branch(branch, denied, None, now)
             return
-        listener = relay.select_listener(branch.target, address)
+        listener = forwarding.select_listener(branch.target, address)
         if listener < 0:
             self.on_branch_failed(branch, 503, now)
             return
@@ -272,15 +279,15 @@ class Fork(ResponseContext):
             worker.counters.add(REJECTED_AT_TRANSACTION_LIMIT, 1)
             self.close_branch(branch, 503, None, now)
             return
-        self.original_cseq = relay.original_cseq
+        self.original_cseq = forwarding.original_cseq
         if self.original_cseq:
-            branch.outgoing_cseq = outgoing_cseq(relay)
+            branch.outgoing_cseq = outgoing_cseq(forwarding)
         attempt = branch.resolved_address_index
         if len(self.branches) > 1:
             attempt += MAX_RESOLVED_TARGETS * self.count_earlier_branches_to_target(branch)
-        via_branch = relay.make_via_branch(branch.target, attempt)
+        via_branch = forwarding.make_via_branch(branch.target, attempt)
         worker.transaction_layer.client_transactions.prefetch(via_branch)
-        datagram = relay.build_branch_request(
+        datagram = forwarding.build_branch_request(
             branch.target, via_branch, listener, branch.max_breadth
         )
         tcp_selector = worker.tcp_selector_for_large_requests
@@ -293,9 +300,11 @@ class Fork(ResponseContext):
             elif branch.resolved_address_index == 0 and self._try_tcp_first(branch, address, now):
                 return
         branch.state = CALLING
-        method = relay.message.method
+        method = forwarding.message.method
         # topology hiding may change the Call-ID
-        call = self.server_transaction.call_id_hash if relay.topology_hiding_state is None else 0
+        call = (
+            self.server_transaction.call_id_hash if forwarding.topology_hiding_state is None else 0
+        )
         branch.client_transaction = worker.transaction_layer.send_request(
             via_branch, method, datagram, address, listener, branch, now, call
         )
@@ -331,7 +340,7 @@ class Fork(ResponseContext):
         large_requests = self.worker.tcp_selector_for_large_requests
         assert large_requests is not None
         tcp_address = large_requests.tcp_address_if_large(
-            self.relay.message, branch.target, address, now
+            self.forwarding.message, branch.target, address, now
         )
         if tcp_address is None:
             return False
@@ -433,7 +442,7 @@ class Fork(ResponseContext):
                 owner.on_fork_succeeded(self, now)
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_succeeded(self)
-            self.relay = _FREED_REQUEST_PLACEHOLDER
+            self.forwarding = _FREED_REQUEST_PLACEHOLDER
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a branch's timeout or transport error by trying the target's next address. If
@@ -547,12 +556,12 @@ class Fork(ResponseContext):
         if self.is_invite:
             self._end_if_other_worker_has_call(now)
         elif not self.final_status and not self.server_transaction.datagram:
-            relay = self.relay
+            forwarding = self.forwarding
             trying = build_response(
-                relay.message, 100, b"Trying", b"", b"", b"", relay.top_via, False
+                forwarding.message, 100, b"Trying", b"", b"", b"", forwarding.top_via, False
             )
-            if relay.topology_hiding_state is not None:
-                trying = get_topology_filter(self.worker).rewrite_local_response(relay, trying)
+            if forwarding.topology_hiding_state is not None:
+                trying = get_topology_filter(self.worker).rewrite_local_response(forwarding, trying)
             self.server_transaction.send_response(100, trying, now)
 
     def forward_best_response(self, now: float) -> None:
@@ -660,7 +669,7 @@ class Fork(ResponseContext):
             or (branch.status >= 600 and not self.continues_after_6xx)
         ]
         if not observer.does_peer_node_receive_responses(
-            self.relay, len(responding) > 0, self._branches_without_response()
+            self.forwarding, len(responding) > 0, self._branches_without_response()
         ):
             return False
         self.end_without_response(200, now)
@@ -705,7 +714,7 @@ class Fork(ResponseContext):
             owner.on_peer_takeover()
 
     def time_out_open_branches(self, now: float) -> None:
-        """Give up all unanswered branches, because the timeout that the policy gave `relay`
+        """Give up all unanswered branches, because the timeout that the policy gave `forwarding`
         expired.
         """
         if self.final_status or (
@@ -795,7 +804,7 @@ class Fork(ResponseContext):
             # another node may have received the 1xx
             if is_any_pending and self.worker.send_to_anycast_peers is not None:
                 cancel = build_cancel(
-                    self.relay.message, _LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers
+                    self.forwarding.message, _LOCAL_REQUEST_MAX_FORWARDS, self.cancel_reason_headers
                 )
                 self.worker.send_to_anycast_peers(cancel)
         else:

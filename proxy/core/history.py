@@ -31,7 +31,7 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
         return
     message = request.message
     is_call = request.method == "INVITE"
-    account = request.relay_state.authenticated_caller
+    account = request.forwarding.authenticated_caller
     party_uri = message.from_uri if is_call else message.to_uri
     is_anonymous = is_call and account and is_anonymous_uri(parse_uri(party_uri))
     log.add_to_event_history(
@@ -61,11 +61,11 @@ def add_failed_call_event(request: ServerRequest) -> None:
     fork = request.fork
     if fork is None or not fork.branches:
         return
-    if is_challenge_meant_for_caller(request.relay_state, fork.best_failed_branch()):
+    if is_challenge_meant_for_caller(request.forwarding, fork.best_failed_branch()):
         return
     details = (
         {}
         if request.cancelled
-        else record_branch_failure(request.relay_state, fork.best_failed_branch())
+        else record_branch_failure(request.forwarding, fork.best_failed_branch())
     )
     add_rejection_event(request, details, fork.best_failure_status())

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
 from proxy.core.registry import HOOK_NAMES, FeatureRegistry
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.registrar.lookup import Target
@@ -28,7 +28,7 @@ from proxy.sip.message import Message
 PolicyHandler = Callable[[Any], Coroutine[Any, Any, None]]
 
 
-class StoredInviteReplayAfterFailure(Protocol):
+class InviteRecovery(Protocol):
     """The stored branches of a ringing INVITE, for resuming it after a worker crash or failover.
 
     The policy runs again for the INVITE (rule R22 in ARCHITECTURE.md). While
@@ -90,7 +90,9 @@ class Feature:
         from a peer node.
         """
 
-    def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
+    def on_in_dialog_request(
+        self, forwarding: ForwardingState, policy: PolicyHandler
+    ) -> PolicyHandler:
         """Choose the coroutine function that routes an in-dialog request.
 
         This hook runs after the Route header is processed. Return `policy`, the handler chosen so
@@ -129,7 +131,9 @@ class Feature:
         """
         return False
 
-    def responds_to_recent_challenge(self, request: Message, source: Address, now_ms: int) -> bool:
+    def has_credentials_with_fresh_nonce(
+        self, request: Message, source: Address, now_ms: int
+    ) -> bool:
         """Return True if a REGISTER carries credentials for a recent digest challenge. Such a
         request has priority under overload.
         """
@@ -157,14 +161,14 @@ class Feature:
         """
         return contacts
 
-    def triggers_push(self, method: str) -> bool:
+    def method_triggers_push_notification(self, method: str) -> bool:
         """Return True if a request with this method triggers a push notification.
 
         This decides whether a contact without an open connection counts as reachable.
         """
         return False
 
-    def target_encoded_in_own_route_entry(self, relay: Relay) -> Target | None:
+    def target_encoded_in_own_route_entry(self, forwarding: ForwardingState) -> Target | None:
         """Return the target of an initial request, if a token in this server's Route entry names
         it.
 
@@ -173,14 +177,16 @@ class Feature:
         """
         return None
 
-    def on_relay_to_default_target(self, relay: Relay, target: Target, has_own_route: bool) -> None:
+    def on_relay_to_default_target(
+        self, forwarding: ForwardingState, target: Target, has_own_route: bool
+    ) -> None:
         """Inspect or adjust the target when the policy calls `relay()` without targets.
 
         Such a request is forwarded along its own Route header or to its Request-URI.
         """
 
     def check_destination(
-        self, relay: Relay, target: Target, address: Address, is_from_dns: bool
+        self, forwarding: ForwardingState, target: Target, address: Address, is_from_dns: bool
     ) -> int:
         """Check whether a request may be sent to `address`, to which `target` has been resolved.
         Return 0 to allow it, or the SIP status code with which the branch fails.
@@ -195,11 +201,11 @@ class Feature:
         If the feature sends a final response here, the request is not forwarded.
         """
 
-    def create_fork(self, relay: Relay) -> Any:
+    def create_fork(self, forwarding: ForwardingState) -> Any:
         """Return an instance of a `Fork` subclass for this request; None for the plain class."""
         return None
 
-    def on_invite_still_ringing(self, relay: Relay, deadline: int) -> bytes:
+    def on_invite_still_ringing(self, forwarding: ForwardingState, deadline: int) -> bytes:
         """Handle an INVITE that is still ringing one second after it was forwarded.
 
         A feature can use this hook to store the request for crash recovery. `deadline` is the time
@@ -238,7 +244,7 @@ class Feature:
         """
         return False
 
-    def on_fork_succeeded(self, relay: Relay) -> None:
+    def on_fork_succeeded(self, forwarding: ForwardingState) -> None:
         """Handle the first 2xx response of a fork, after it was forwarded upstream."""
 
     # -- a branch to a contact with push parameters starts and ends -------------------------------
@@ -267,23 +273,25 @@ class Feature:
 
 
 class DialogObserver:
-    """Base class of the feature that tracks dialogs; `relay.dialog` is the dialog of a request."""
+    """Base class of the feature that tracks dialogs; `forwarding.dialog` is the dialog of a
+    request.
+    """
 
     def attach_hooks(self, features: FeatureRegistry) -> None:
         """Install this object as the worker's only dialog observer."""
         features.dialog_observer = self
 
-    def find_dialog(self, relay: Relay) -> Dialog | None:
+    def find_dialog(self, forwarding: ForwardingState) -> Dialog | None:
         """Return the dialog that a request belongs to or creates; None if none is tracked."""
         return None
 
-    def before_forward(self, relay: Relay) -> int:
+    def before_forward(self, forwarding: ForwardingState) -> int:
         """Check a request before it is forwarded statefully. Return 0 to allow it, or the status
         code with which to reject it.
         """
         return 0
 
-    def on_invite_rejected(self, relay: Relay, status: int) -> None:
+    def on_invite_rejected(self, forwarding: ForwardingState, status: int) -> None:
         """Handle a request that was rejected or dropped before any branch was sent. This is meant
         for initial INVITEs, but is also called for other requests.
         """
@@ -324,7 +332,9 @@ class DialogObserver:
         """
         return False
 
-    def guess_cancel_targets_after_node_failure(self, relay: Relay) -> list[tuple[Any, int]]:
+    def guess_cancel_targets_after_node_failure(
+        self, forwarding: ForwardingState
+    ) -> list[tuple[Any, int]]:
         """Guess where to send a CANCEL, when the node that forwarded the INVITE is unreachable.
 
         Return a list of (target, challenge count) pairs. The count says how often the INVITE was
@@ -338,7 +348,7 @@ class DialogObserver:
         """
         return False
 
-    def take_over_call_in_setup(
+    def take_over_orphaned_call_setup(
         self, message: Message, data: bytes, source: Address, listener: int
     ) -> bool:
         """Take over a call in setup from a failed worker or node, if `message` belongs to one.
@@ -370,7 +380,7 @@ class DialogObserver:
         """
 
     def does_peer_node_receive_responses(
-        self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
+        self, forwarding: ForwardingState, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
         """Return True if the responses to this INVITE arrive at another cluster node, which can
         happen when the nodes share an anycast address. `has_response` is True if this node has
@@ -379,13 +389,13 @@ class DialogObserver:
         """
         return False
 
-    def before_stateless_request(self, relay: Relay) -> bool:
+    def before_stateless_request(self, forwarding: ForwardingState) -> bool:
         """Inspect an ACK or CANCEL before it is forwarded statelessly. Return False if it was
         handled here and must not be forwarded.
         """
         return True
 
-    def on_ack_sent(self, relay: Relay) -> None:
+    def on_ack_sent(self, forwarding: ForwardingState) -> None:
         """Update the dialog after its ACK was forwarded."""
 
     def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
@@ -445,12 +455,17 @@ class TopologyFilter:
         return None
 
     def build_hidden_branch_request(
-        self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
+        self,
+        forwarding: ForwardingState,
+        target: Target,
+        branch: bytes,
+        listener: int,
+        breadth: int,
     ) -> bytes:
-        """Build the request for one branch as `Relay.build_branch_request` does, with the topology
-        hidden.
+        """Build the request for one branch as `ForwardingState.build_branch_request` does, with the
+        topology hidden.
 
-        This is called for a request that has `relay.topology_hiding` set.
+        This is called for a request that has `forwarding.topology_hiding` set.
         """
         raise NotImplementedError("only a topology filter sets relay.topology_hiding")
 
@@ -462,7 +477,7 @@ class TopologyFilter:
         """
         return datagram
 
-    def rewrite_local_response(self, relay: Relay, datagram: bytes) -> bytes:
+    def rewrite_local_response(self, forwarding: ForwardingState, datagram: bytes) -> bytes:
         """Return a locally generated response with topology hiding applied."""
         return datagram
 

@@ -1,7 +1,7 @@
 cimport cython
 
-from proxy.core.signing.signer cimport Signer, hex_digits
-from proxy.core.relay cimport Relay
+from proxy.core.signing.signer cimport BranchAndRouteSigner, hex_digits
+from proxy.core.relay cimport ForwardingState
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport Via
@@ -13,11 +13,11 @@ cdef int OWN_VIA_BRANCH_LENGTH, MAX_SPIRALS, VIA
     message=Message, loop_hash=bytes, values=list, index=Py_ssize_t, via=Via, next_via=Via,
     is_own_via=bint,
 )
-cpdef bint has_looped(Relay relay, Address source) except *
+cpdef bint has_looped(ForwardingState forwarding, Address source) except *
 @cython.locals(origin=bytes)
 cdef bint _is_same_sender(Via earlier_via, Via current_via, Address source) except *
 @cython.locals(count=int, via=Via)
-cpdef int spiral_count(Relay relay) except -1
+cpdef int spiral_count(ForwardingState forwarding) except -1
 @cython.locals(worker=WorkerContext, values=list, via=Via, next_via=Via, origin=bytes,
                index=Py_ssize_t)
-cpdef bytes via_branch_before_spiral(Relay relay)
+cpdef bytes via_branch_before_spiral(ForwardingState forwarding)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.constants import OWN_VIA_BRANCH_LENGTH
 from proxy.core.next_hop.flows import response_destination
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.signing.signer import hex_digits
 from proxy.limits import bounds
 from proxy.sip.address import Address
@@ -14,7 +14,7 @@ from proxy.sip.headers import Via, parse_via
 MAX_SPIRALS = bounds.MAX_SPIRALS
 
 
-def has_looped(relay: Relay, source: Address) -> bool:
+def has_looped(forwarding: ForwardingState, source: Address) -> bool:
     """Return True if a request is in a loop (RFC 3261 §16.3 step 4).
 
     It is in a loop if it has come from `source` before, unchanged. The sender is compared so that
@@ -24,17 +24,17 @@ def has_looped(relay: Relay, source: Address) -> bool:
     Beyond that it counts as a loop, because AoRs whose contacts point at each other could keep it
     circulating.
     """
-    message = relay.message
+    message = forwarding.message
     if message.via_count == 1:
         return False  # a request that passed here has at least two Vias
-    if message.via_count > MAX_SPIRALS and spiral_count(relay) > MAX_SPIRALS:
+    if message.via_count > MAX_SPIRALS and spiral_count(forwarding) > MAX_SPIRALS:
         return True
-    loop_hash = hex_digits(relay.get_loop_hash(), 8)
+    loop_hash = hex_digits(forwarding.get_loop_hash(), 8)
     values = message.values(VIA)
     for index in range(len(values) - 1):
         if loop_hash in values[index]:
             via = parse_via(values[index])
-            is_own_via = relay.worker.server_identity.is_listening_address(via.host, via.port)
+            is_own_via = forwarding.worker.server_identity.is_listening_address(via.host, via.port)
             if (
                 is_own_via
                 and via.branch[23:31] == loop_hash
@@ -59,32 +59,32 @@ def _is_same_sender(earlier_via: Via, current_via: Via, source: Address) -> bool
     )
 
 
-def spiral_count(relay: Relay) -> int:
+def spiral_count(forwarding: ForwardingState) -> int:
     """Return how many times a request has passed this server before."""
     count = 0
-    if relay.message.via_count > 1:
-        for value in relay.message.values(VIA):
+    if forwarding.message.via_count > 1:
+        for value in forwarding.message.values(VIA):
             via = parse_via(value)
-            if relay.worker.server_identity.is_listening_address(via.host, via.port):
+            if forwarding.worker.server_identity.is_listening_address(via.host, via.port):
                 count += 1
     return count
 
 
-def via_branch_before_spiral(relay: Relay) -> bytes:
+def via_branch_before_spiral(forwarding: ForwardingState) -> bytes:
     """Return the Via branch that a spiralling request had when it first arrived here.
 
     The result is empty if the request has not passed this server before. This server's earlier Via
     could be forged, so the signature in its branch is verified.
     """
-    worker = relay.worker
-    values = relay.message.values(VIA)
+    worker = forwarding.worker
+    values = forwarding.message.values(VIA)
     for index in range(len(values) - 1, 0, -1):
         via = parse_via(values[index - 1])
         if worker.server_identity.is_listening_address(via.host, via.port):
             next_via = parse_via(values[index])
             _, origin = response_destination(via, next_via)
             if worker.branch_and_route_signer.verify_via_branch(
-                via.branch, next_via.branch, origin, relay.message
+                via.branch, next_via.branch, origin, forwarding.message
             ):
                 return next_via.branch
     return b""

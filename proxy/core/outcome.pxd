@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.fork cimport Fork
-from proxy.core.pending cimport PendingResult, rounded_timeout_s
+from proxy.core.pending cimport AsyncOperation, rounded_timeout_s
 from proxy.sip.message cimport Message
 from proxy.transaction.timers cimport Timers
 
@@ -8,7 +8,7 @@ cdef int _RELAY_TIMEOUT_TIMER_ID, _INVITE_BACKUP_TIMER_ID
 cdef double _DELAY_BEFORE_INVITE_BACKUP_S
 
 @cython.final
-cdef class Outcome(PendingResult):
+cdef class RelayOutcome(AsyncOperation):
     cdef public int status
     cdef public Message response
     cdef public Fork fork

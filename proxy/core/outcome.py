@@ -5,17 +5,17 @@ from __future__ import annotations
 import cython
 
 from proxy.core.fork import Fork
-from proxy.core.pending import PendingResult, rounded_timeout_s
+from proxy.core.pending import AsyncOperation, rounded_timeout_s
 from proxy.core.ring_timeout_restart import RingTimeoutRestart
 from proxy.sip.message import Message
 
-_RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of an `Outcome`
+_RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of a `RelayOutcome`
 _INVITE_BACKUP_TIMER_ID = 1
 _DELAY_BEFORE_INVITE_BACKUP_S = 1.0  # calls that are answered sooner are never stored
 _MIN_TIMEOUT_EXTENSION_S = 0.05  # the timers count in tenths of a second
 
 
-class Outcome(PendingResult):
+class RelayOutcome(AsyncOperation):
     """The awaitable result of `relay()`; `status` is 0 until it has completed.
 
     `response` is the best failure response as received, or None if there was none.
@@ -36,7 +36,7 @@ class Outcome(PendingResult):
         self.timeout = 0.0
         self.stored_invite_key = b""  # key of the stored request, for recovery by another worker
 
-    def outcome(self) -> Outcome:
+    def outcome(self) -> RelayOutcome:
         """Return the value of `await request.relay()`. This object is both the awaitable and its
         result, so it returns itself.
         """
@@ -112,10 +112,11 @@ class Outcome(PendingResult):
 
         Another worker can then run the policy for it again if this worker crashes.
         """
-        worker, relay = fork.worker, fork.relay
+        worker, forwarding = fork.worker, fork.forwarding
         if self.waiter is not None:
             expires_at = (fork.final_response_deadline_ms + 999) // 1_000
             for feature in worker.features.hooks_for_on_invite_still_ringing:
                 self.stored_invite_key = (
-                    feature.on_invite_still_ringing(relay, expires_at) or self.stored_invite_key
+                    feature.on_invite_still_ringing(forwarding, expires_at)
+                    or self.stored_invite_key
                 )

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.limits.overload cimport LoadShedder, shedding_hash
+from proxy.limits.overload cimport LoadShedder, load_shedding_hash
 from proxy.core.context cimport WorkerContext
 from proxy.shm.location_table cimport LocationTable
 from proxy.sip.address cimport Address

@@ -19,7 +19,7 @@ from proxy.limits.counters import (
     SHED_REGISTERS,
     SHED_WITH_503,
 )
-from proxy.limits.overload import LoadShedder, shedding_hash
+from proxy.limits.overload import LoadShedder, load_shedding_hash
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
@@ -61,7 +61,7 @@ def reject_if_overloaded(
     """
     shedder = worker.load_shedder
     kind = classify_for_load_shedding(worker, message, source)
-    request_hash = shedding_hash(message.data, shedder.hash_salt)
+    request_hash = load_shedding_hash(message.data, shedder.hash_salt)
     verdict = shedder.decide_admission(kind, request_hash)
     if verdict == VERDICT_ADMIT or worker.emergency_call_matcher.matches_request(message):
         return False
@@ -117,8 +117,8 @@ def _is_known_registrant(worker: WorkerContext, message: Message, source: Addres
         aor = worker.registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_addr.uri))
         if worker.registrar.location_table.expires_at(aor):
             return True
-        for feature in worker.features.hooks_for_responds_to_recent_challenge:
-            if feature.responds_to_recent_challenge(message, source, worker.wall_ms):
+        for feature in worker.features.hooks_for_has_credentials_with_fresh_nonce:
+            if feature.has_credentials_with_fresh_nonce(message, source, worker.wall_ms):
                 return True
         return False
     except BadMessage:

@@ -2,25 +2,25 @@ cimport cython
 
 from proxy.transaction.timers cimport TimerOwner, Timers
 
-cdef class PendingResult(TimerOwner):
+cdef class AsyncOperation(TimerOwner):
     cdef public bint is_operation_running
     cdef public bint is_done
     cdef public object result
     cdef public object waiter
-    cdef public PendingOperations operation_tracker
+    cdef public RunningAsyncOperations operation_tracker
     cdef init_as_not_started(self)
     cpdef object outcome(self)
-    @cython.locals(tracker=PendingOperations)
+    @cython.locals(tracker=RunningAsyncOperations)
     cpdef finish(self, object result)
-    @cython.locals(tracker=PendingOperations)
+    @cython.locals(tracker=RunningAsyncOperations)
     cpdef on_timer(self, int timer, double now)
 
-cdef class PendingOperations:
+cdef class RunningAsyncOperations:
     cdef readonly Timers timers
     cdef readonly object counters
     cdef readonly int count
     cpdef bint try_add_with_timeout(
-        self, PendingResult pending, double timeout_s, double now
+        self, AsyncOperation pending, double timeout_s, double now
     ) except *
     cpdef on_operation_finished(self)
     cpdef on_operation_timed_out(self)

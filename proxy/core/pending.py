@@ -1,7 +1,7 @@
-"""Futures for policies: a `PendingResult` completes once, at the latest at its deadline.
+"""Futures for policies: an `AsyncOperation` completes once, at the latest at its deadline.
 
 A worker never blocks; only the policy coroutine is suspended by `await`. Calling `finish` resumes
-it immediately. A `PendingResult` that misses its deadline completes with `TIMED_OUT`.
+it immediately. An `AsyncOperation` that misses its deadline completes with `TIMED_OUT`.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ TIMED_OUT = TimedOutResult()
 _MAX_TIMEOUT_ROUNDED_TO_TENTHS_S = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
-class PendingResultWaiter(Protocol):
+class AsyncOperationWaiter(Protocol):
     """Interface of an object that is resumed when an asynchronous operation completes."""
 
-    def resume(self, pending: PendingResult) -> None:
+    def resume(self, pending: AsyncOperation) -> None:
         """Continue the suspended work, because the awaited operation `pending` has completed."""
 
 
-class PendingResult(TimerOwner):
+class AsyncOperation(TimerOwner):
     """The future result of an asynchronous operation, which a policy can await.
 
     `is_operation_running` is True while the operation is running and is expected to complete.
@@ -53,10 +53,10 @@ class PendingResult(TimerOwner):
         self.is_operation_running = False
         self.is_done = False
         self.result: Any = None
-        self.waiter: PendingResultWaiter | None = None
-        self.operation_tracker: PendingOperations | None = None
+        self.waiter: AsyncOperationWaiter | None = None
+        self.operation_tracker: RunningAsyncOperations | None = None
 
-    def __await__(self) -> Generator[PendingResult, None, Any]:
+    def __await__(self) -> Generator[AsyncOperation, None, Any]:
         if not self.is_done:
             yield self
         return self.outcome()
@@ -92,7 +92,7 @@ class PendingResult(TimerOwner):
             self.finish(TIMED_OUT)
 
 
-class PendingOperations:
+class RunningAsyncOperations:
     """The asynchronous operations, such as lookups, that one worker's policies are waiting for.
 
     The class limits how many may be pending and gives each a timeout.
@@ -103,7 +103,7 @@ class PendingOperations:
         self.counters = counters
         self.count = 0
 
-    def try_add_with_timeout(self, pending: PendingResult, timeout_s: float, now: float) -> bool:
+    def try_add_with_timeout(self, pending: AsyncOperation, timeout_s: float, now: float) -> bool:
         """Register an asynchronous operation, and let it time out after about `timeout_s` seconds.
 
         Return False if too many operations are pending already; `pending` then completes at once as

@@ -12,7 +12,7 @@ from typing import Final
 
 from proxy.core.default_target import default_target
 from proxy.core.hooks import PolicyHandler
-from proxy.core.outcome import Outcome
+from proxy.core.outcome import RelayOutcome
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.stateless import (
     forward_ack_by_default,
@@ -74,12 +74,12 @@ async def _run_policy(policy: PolicyHandler, ack: ProxyRequest) -> None:
         ack.worker.counters.add(REQUESTS_DROPPED, 1)
 
 
-def relay_ack(ack: ProxyRequest, targets: list[Target] | None, outcome: Outcome) -> None:
+def relay_ack(ack: ProxyRequest, targets: list[Target] | None, outcome: RelayOutcome) -> None:
     """Forward an ACK statelessly to all `targets`, or along its Route or to its Request-URI if that
     is None. `outcome` is the result of the policy's `relay()`, and fails if nothing is sent.
     """
     if targets is None:
-        targets = [default_target(ack.relay_state, ack.has_own_route)]
+        targets = [default_target(ack.forwarding, ack.has_own_route)]
     if not ack.dropped and send_stateless_request(ack, targets):
         report_ack_sent(ack)
     else:

@@ -21,7 +21,7 @@ from proxy.registrar import lookup
 from proxy.sip.grammar import as_bytes
 
 if TYPE_CHECKING:
-    from proxy.core.pending import PendingResult
+    from proxy.core.pending import AsyncOperation
 
 MAX_RECORDED_MISSING_AWAITS: Final = 16
 RECORDED_MISSING_AWAITS: Final[list[str]] = []  # discarded by the currently running policy
@@ -31,14 +31,14 @@ class MissingAwaitError(RuntimeError):
     """Raised when a policy continues without awaiting a result that it requested."""
 
 
-class MustAwaitWrapper:
+class MissingAwaitDetector:
     """Wraps an awaitable of the policy API to detect a missing `await`. Using the wrapper as if it
     were the result raises an exception. Discarding it unawaited is recorded as a policy error.
     """
 
     __slots__ = ("_awaitable", "_calling_function_code", "_is_awaited", "_method_name")
 
-    def __init__(self, name: str, awaitable: PendingResult | Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, name: str, awaitable: AsyncOperation | Coroutine[Any, Any, Any]) -> None:
         frame = sys._getframe(0)  # compiled functions have no frame
         if not cython.compiled:
             while frame.f_back and str(frame.f_globals.get("__name__")).startswith("proxy."):

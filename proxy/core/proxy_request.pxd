@@ -4,7 +4,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.hooks cimport DialogObserver
 from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
-from proxy.core.outcome cimport Outcome
+from proxy.core.outcome cimport RelayOutcome
 from proxy.core.request cimport ServerRequest
 from proxy.core.targets cimport reachable_targets
 from proxy.core.user cimport User
@@ -34,7 +34,7 @@ cdef class ProxyRequest(ServerRequest):
     @cython.locals(phrase=bytes)
     cpdef reply(self, int status, object reason=*, object headers=*, object body=*)
     cpdef drop(self)
-    cpdef Outcome relay(self, list targets=*, object timeout=*, object silence=*, bint ring_on=*)
+    cpdef RelayOutcome relay(self, list targets=*, object timeout=*, object silence=*, bint ring_on=*)
     @cython.locals(observer=DialogObserver)
     cdef Dialog _dialog(self)
 

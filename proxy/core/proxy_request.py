@@ -7,7 +7,7 @@ import cython
 from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.outcome import Outcome
+from proxy.core.outcome import RelayOutcome
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS
 from proxy.core.privacy import claimed_caller_uri, credentials_realm, is_anonymous_uri, is_trusted
 from proxy.core.request import ServerRequest
@@ -40,7 +40,7 @@ class ProxyRequest(ServerRequest):
     def _parsed_uri(self) -> Uri:
         """Return the parsed Request-URI; faster in compiled code than the `uri` property."""
         if self._uri is None:
-            self._uri = parse_uri(self.relay_state.request_uri)
+            self._uri = parse_uri(self.forwarding.request_uri)
         return self._uri
 
     @property
@@ -51,7 +51,7 @@ class ProxyRequest(ServerRequest):
     def _is_for_us(self) -> bool:
         """Return True if the Request-URI is local; a faster form of the property `is_for_us`."""
         identity = self.worker.server_identity
-        text = self.relay_state.request_uri
+        text = self.forwarding.request_uri
         has_no_user = not contains_text(text, b"@")  # typical of keepalives, which reuse a few URIs
         if has_no_user and self._uri is None:
             self._uri = identity.get_cached_local_uri(text)
@@ -148,7 +148,7 @@ class ProxyRequest(ServerRequest):
     @property
     def has_route(self) -> bool:
         """True if Route entries remain after this server's own were removed."""
-        return len(self.relay_state.get_remaining_routes()) > 0
+        return len(self.forwarding.get_remaining_routes()) > 0
 
     @property
     def came_by_our_route(self) -> bool:
@@ -172,16 +172,16 @@ class ProxyRequest(ServerRequest):
     def _dialog(self) -> Dialog | None:
         """Return the request's dialog; faster in compiled code than the `dialog` property."""
         observer = self.worker.features.dialog_observer
-        return None if observer is None else observer.find_dialog(self.relay_state)
+        return None if observer is None else observer.find_dialog(self.forwarding)
 
     def record_route(self) -> None:
         """Add Record-Route, so that in-dialog requests pass this server (RFC 3261 §16.6 step 4)."""
-        self.relay_state.adds_record_route = True
+        self.forwarding.adds_record_route = True
 
     def add_header(self, name: StrOrBytes, value: StrOrBytes, target: Target | None = None) -> None:
         """Add a header line to the forwarded request, or only to the branch for `target`."""
         if target is None:
-            self.relay_state.header_changes().add(as_bytes(name), as_bytes(value))
+            self.forwarding.header_changes().add(as_bytes(name), as_bytes(value))
             return
         changes = HeaderChanges(self.message)
         changes.add(as_bytes(name), as_bytes(value))
@@ -229,7 +229,7 @@ class ProxyRequest(ServerRequest):
         timeout: float | None = None,
         silence: float | None = None,
         ring_on: bool = False,
-    ) -> Outcome:
+    ) -> RelayOutcome:
         """Forward the request to `targets`, or else along its Route or to its Request-URI.
 
         This is stateful forwarding (RFC 3261 §16). If an earlier `relay()` is still running, the
@@ -250,7 +250,7 @@ class ProxyRequest(ServerRequest):
 
 
 def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
-    """Validate the targets that a policy passes to `relay`. Raise TypeError if one is not a
+    """Validate the targets that a policy passes to `forwarding`. Raise TypeError if one is not a
     `Target`, and ValueError if its socket is not one of this server's listeners.
     """
     for target in targets:
@@ -321,4 +321,4 @@ def lookup_contacts(request: ProxyRequest, uri: bytes | None, method: str) -> li
             targets += lookup_contacts(request, as_bytes(number), method)
     if not targets:
         request.rejected_by = REJECTED_NO_REGISTERED_PHONE
-    return reachable_targets(worker, request, uri or request.relay_state.request_uri, targets)
+    return reachable_targets(worker, request, uri or request.forwarding.request_uri, targets)

@@ -11,11 +11,11 @@ cdef class FeatureRegistry:
     cdef public tuple hooks_for_save_registration
     cdef public tuple hooks_for_delay_register_response
     cdef public tuple hooks_for_serves_realm
-    cdef public tuple hooks_for_responds_to_recent_challenge
+    cdef public tuple hooks_for_has_credentials_with_fresh_nonce
     cdef public tuple hooks_for_is_in_trust_domain
     cdef public tuple hooks_for_local_host_name_for_peer
     cdef public tuple hooks_for_select_contacts
-    cdef public tuple hooks_for_triggers_push
+    cdef public tuple hooks_for_method_triggers_push_notification
     cdef public tuple hooks_for_target_encoded_in_own_route_entry
     cdef public tuple hooks_for_on_relay_to_default_target
     cdef public tuple hooks_for_check_destination

@@ -27,11 +27,11 @@ class FeatureRegistry:
     hooks_for_save_registration: tuple[Feature, ...]
     hooks_for_delay_register_response: tuple[Feature, ...]
     hooks_for_serves_realm: tuple[Feature, ...]
-    hooks_for_responds_to_recent_challenge: tuple[Feature, ...]
+    hooks_for_has_credentials_with_fresh_nonce: tuple[Feature, ...]
     hooks_for_is_in_trust_domain: tuple[Feature, ...]
     hooks_for_local_host_name_for_peer: tuple[Feature, ...]
     hooks_for_select_contacts: tuple[Feature, ...]
-    hooks_for_triggers_push: tuple[Feature, ...]
+    hooks_for_method_triggers_push_notification: tuple[Feature, ...]
     hooks_for_target_encoded_in_own_route_entry: tuple[Feature, ...]
     hooks_for_on_relay_to_default_target: tuple[Feature, ...]
     hooks_for_check_destination: tuple[Feature, ...]
@@ -88,11 +88,11 @@ HOOK_NAMES = (
     "save_registration",
     "delay_register_response",
     "serves_realm",
-    "responds_to_recent_challenge",
+    "has_credentials_with_fresh_nonce",
     "is_in_trust_domain",
     "local_host_name_for_peer",
     "select_contacts",
-    "triggers_push",
+    "method_triggers_push_notification",
     "target_encoded_in_own_route_entry",
     "on_relay_to_default_target",
     "check_destination",

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.branch cimport Branch
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
@@ -8,13 +8,13 @@ from proxy.sip.uri cimport parse_uri
 cdef int TARGET_DENIED_AS_TOLL_FRAUD_FLAG, REASON, WARNING
 
 @cython.locals(fields=dict)
-cpdef dict record_rejection(Relay relay, Branch branch, bytes rejected_by, int status, bytes phrase)
-cpdef dict record_branch_failure(Relay relay, Branch branch)
-cpdef bint is_challenge_meant_for_caller(Relay relay, Branch branch) except -1
+cpdef dict record_rejection(ForwardingState forwarding, Branch branch, bytes rejected_by, int status, bytes phrase)
+cpdef dict record_branch_failure(ForwardingState forwarding, Branch branch)
+cpdef bint is_challenge_meant_for_caller(ForwardingState forwarding, Branch branch) except -1
 @cython.locals(response=Message)
 cdef bytes _failure_details(Branch branch)
 @cython.locals(target=Target)
-cdef bytes _rejected_by_cdr_value(Relay relay, Branch branch)
+cdef bytes _rejected_by_cdr_value(ForwardingState forwarding, Branch branch)
 @cython.locals(fields=dict, names=list, number=bytes)
-cpdef dict gateway_cdr_fields(Relay relay, Target target)
+cpdef dict gateway_cdr_fields(ForwardingState forwarding, Target target)
 cdef bytes _truncate_cdr_field(bytes text)

@@ -7,7 +7,7 @@ so on) stores its own name in `request.rejected_by`. That name is recorded with 
 from __future__ import annotations
 
 from proxy.core.branch import Branch
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD
 from proxy.dialog.rejection_sources import (
     REJECTED_BY_GATEWAY,
@@ -42,7 +42,11 @@ CdrFields = dict[bytes, bytes]  # extension fields of a dialog record
 
 
 def record_rejection(
-    relay: Relay, branch: Branch | None, rejected_by: bytes, status: int, phrase: bytes
+    forwarding: ForwardingState,
+    branch: Branch | None,
+    rejected_by: bytes,
+    status: int,
+    phrase: bytes,
 ) -> CdrFields:
     """Count a rejected call, and return the CDR fields that say who rejected it and why.
 
@@ -51,17 +55,17 @@ def record_rejection(
     """
     if rejected_by == REJECTED_NO_REGISTERED_PHONE and status not in _UNREGISTERED_USER_STATUSES:
         rejected_by = REJECTED_BY_POLICY
-    fields = {} if branch is None else gateway_cdr_fields(relay, branch.target)
+    fields = {} if branch is None else gateway_cdr_fields(forwarding, branch.target)
     if not rejected_by:
         rejected_by = (
-            REJECTED_BY_POLICY if branch is None else _rejected_by_cdr_value(relay, branch)
+            REJECTED_BY_POLICY if branch is None else _rejected_by_cdr_value(forwarding, branch)
         )
     kind = (
         rejected_by
         if rejected_by in COUNTER_BY_REJECTION_SOURCE
         else rejected_by.partition(b" ")[0]
     )
-    relay.worker.counters.add(COUNTER_BY_REJECTION_SOURCE[kind])
+    forwarding.worker.counters.add(COUNTER_BY_REJECTION_SOURCE[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
         fields[FAILURE_DETAILS_FIELD] = details
     fields[b"refuser"], fields[b"phrase"] = (
@@ -71,18 +75,21 @@ def record_rejection(
     return fields
 
 
-def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
+def record_branch_failure(forwarding: ForwardingState, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
     # a challenge is not a rejection, so it has no source and is not counted
-    if is_challenge_meant_for_caller(relay, branch):
-        return {**gateway_cdr_fields(relay, branch.target), b"phrase": _truncate_cdr_field(phrase)}
+    if is_challenge_meant_for_caller(forwarding, branch):
+        return {
+            **gateway_cdr_fields(forwarding, branch.target),
+            b"phrase": _truncate_cdr_field(phrase),
+        }
     return record_rejection(
-        relay, branch, _rejected_by_cdr_value(relay, branch), branch.status, phrase
+        forwarding, branch, _rejected_by_cdr_value(forwarding, branch), branch.status, phrase
     )
 
 
-def is_challenge_meant_for_caller(relay: Relay, branch: Branch) -> bool:
+def is_challenge_meant_for_caller(forwarding: ForwardingState, branch: Branch) -> bool:
     """Return True if a branch ended with a 401 or 407 that the caller may have credentials for.
 
     Such a challenge is passed to the caller and does not count as a call failure.
@@ -92,7 +99,7 @@ def is_challenge_meant_for_caller(relay: Relay, branch: Branch) -> bool:
     configured. The result is also False if the challenge came from a registered phone.
     """
     is_challenge = branch.status in CHALLENGE_STATUSES and branch.response is not None
-    return is_challenge and not relay.authenticated_caller and not branch.target.methods
+    return is_challenge and not forwarding.authenticated_caller and not branch.target.methods
 
 
 def _failure_details(branch: Branch) -> bytes:
@@ -108,7 +115,7 @@ def _failure_details(branch: Branch) -> bytes:
     return _truncate_cdr_field(b", ".join(lines))
 
 
-def _rejected_by_cdr_value(relay: Relay, branch: Branch) -> bytes:
+def _rejected_by_cdr_value(forwarding: ForwardingState, branch: Branch) -> bytes:
     """Return the CDR's `refused_by` value for a failed branch, such as "phone" or "no answer"."""
     target, client = branch.target, branch.client_transaction
     if target.uri_source_flags & TARGET_DENIED_AS_TOLL_FRAUD_FLAG:
@@ -116,10 +123,10 @@ def _rejected_by_cdr_value(relay: Relay, branch: Branch) -> bytes:
     if branch.response is None or client is None:
         return (
             REJECTED_NO_ANSWER
-            if relay.is_media_relay_available or branch.status != 503
+            if forwarding.is_media_relay_available or branch.status != 503
             else REJECTED_MEDIA_RELAY_FAILURE
         )
-    for tried_target, name in relay.gateways_tried or ():
+    for tried_target, name in forwarding.gateways_tried or ():
         if tried_target is target:
             return REJECTED_BY_GATEWAY + name
     return (
@@ -127,16 +134,16 @@ def _rejected_by_cdr_value(relay: Relay, branch: Branch) -> bytes:
     )
 
 
-def gateway_cdr_fields(relay: Relay, target: Target) -> CdrFields:
+def gateway_cdr_fields(forwarding: ForwardingState, target: Target) -> CdrFields:
     """Return the CDR fields that describe how a call was routed.
 
     They list the gateways that were tried, ending with that of `target`, and give the number that
     was sent to the gateway.
     """
     fields = {}
-    if relay.gateways_tried is not None:
-        names = [name for tried, name in relay.gateways_tried if tried is not target]
-        names += [name for tried, name in relay.gateways_tried if tried is target]
+    if forwarding.gateways_tried is not None:
+        names = [name for tried, name in forwarding.gateways_tried if tried is not target]
+        names += [name for tried, name in forwarding.gateways_tried if tried is target]
         fields[b"gateways"] = b" ".join(names)
     try:
         number = b"" if target.methods else parse_uri(target.uri).user

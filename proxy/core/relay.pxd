@@ -2,7 +2,7 @@ cimport cython
 from proxy.registrar.lookup cimport Target
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.nat cimport caller_real_address
-from proxy.core.signing.signer cimport Signer
+from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.core.signing.flow_token cimport (
     contact_with_address, flow_token, nat_address_from_flow_tokens,
 )
@@ -41,7 +41,7 @@ cdef bytes CALLEE_FLOW_TOKEN_PARAM, CALLER_FLOW_TOKEN_PARAM, CALLER_CONTACT_TOKE
 cdef bytes FROM_TO_TOKEN_PARAM
 
 @cython.final
-cdef class Relay:
+cdef class ForwardingState:
     cdef readonly WorkerContext worker
     cdef public Message message
     cdef readonly int listener
@@ -71,7 +71,7 @@ cdef class Relay:
     cdef public bytes path_flow_tokens
     cdef public bint strips_path_from_response
     cdef public object topology_hiding_state
-    cpdef init_relay(self, WorkerContext worker, Message message, Address source, int listener)
+    cpdef init_forwarding_state(self, WorkerContext worker, Message message, Address source, int listener)
     @cython.locals(source=Address)
     cpdef bytes top_via_with_received(self)
     cpdef HeaderChanges header_changes(self)
@@ -96,7 +96,7 @@ cdef class Relay:
     cpdef Uri next_hop(self, Target target)
     @cython.locals(identity=ServerIdentity, listener=int)
     cpdef int select_listener(self, Target target, Address address) except -2
-    @cython.locals(signer=Signer, target_hash="unsigned long long")
+    @cython.locals(signer=BranchAndRouteSigner, target_hash="unsigned long long")
     cpdef bytes make_via_branch(self, Target target, int attempt)
     @cython.locals(identity=ServerIdentity, changes=HeaderChanges, new_lines=BytesBuilder,
                    request_uri=bytes,
@@ -122,7 +122,7 @@ cdef class Relay:
     cdef bint _must_replace_contact(self, Target target) except -1
     @cython.locals(uri=Uri)
     cdef restore_caller_contact(self)
-    @cython.locals(signer=Signer, call_id=bytes, real_address=bytes, contact=bytes, tokens=bytes)
+    @cython.locals(signer=BranchAndRouteSigner, call_id=bytes, real_address=bytes, contact=bytes, tokens=bytes)
     cdef bytes _build_route_params(self, Target target)
     @cython.locals(message=Message, name_addrs=list)
     cpdef rewrite_in_dialog_from_to(self)

@@ -61,7 +61,7 @@ _request_buffer = BytesBuilder()
 
 @cython.freelist(64)
 @cython.cclass
-class Relay:
+class ForwardingState:
     """The forwarding state of one request, from which the request of each branch is built.
 
     Attributes:
@@ -72,7 +72,7 @@ class Relay:
         headers_before_rewrite: The received values of a rewritten From or To.
     """
 
-    def init_relay(
+    def init_forwarding_state(
         self, worker: WorkerContext, message: Message, source: Address, listener: int
     ) -> None:
         """Initialise the forwarding state of a received request. It replaces `__init__`, which is

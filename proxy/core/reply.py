@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from proxy.core.header_changes import HeaderChanges, change_body, contact_uri_set_by_policy
 from proxy.core.local_names import ServerIdentity
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.registrar.lookup import Target
 from proxy.sip.grammar import as_bytes
 from proxy.sip.header_ids import CALL_ID, FROM, REQUIRE, TO
@@ -84,9 +84,12 @@ class ReplyRewriter:
     """
 
     def __init__(
-        self, relay: Relay, server_identity: ServerIdentity, on_reply: OnReplyHook | None
+        self,
+        forwarding: ForwardingState,
+        server_identity: ServerIdentity,
+        on_reply: OnReplyHook | None,
     ) -> None:
-        self.relay = relay
+        self.forwarding = forwarding
         self.server_identity = server_identity
         self.on_reply = on_reply
         self.contact_set_by_policy = b""  # the Contact that the policy set in the last response
@@ -124,9 +127,9 @@ class ReplyRewriter:
         removed if the sender does not support it.
         """
         message = reply.message
-        if self.relay.strips_path_from_response:
+        if self.forwarding.strips_path_from_response:
             reply.changes.remove(b"Path")
-        originals = self.relay.headers_before_rewrite
+        originals = self.forwarding.headers_before_rewrite
         if CALL_ID in originals:  # a bridged call
             reply.changes.set_line_value(message.first_header_index(CALL_ID), originals[CALL_ID])
         if FROM in originals:

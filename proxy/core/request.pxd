@@ -4,9 +4,9 @@ from proxy.constants cimport reason_phrase
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
 from proxy.core.default_target cimport default_target
-from proxy.core.outcome cimport Outcome
-from proxy.core.pending cimport PendingResult
-from proxy.core.relay cimport Relay
+from proxy.core.outcome cimport RelayOutcome
+from proxy.core.pending cimport AsyncOperation
+from proxy.core.relay cimport ForwardingState
 from proxy.core.reply cimport ReplyRewriter
 from proxy.core.fork cimport Fork
 from proxy.core.branch cimport Branch
@@ -29,14 +29,14 @@ cdef bytes CAPABILITY_HEADERS, REJECTED_INTERNAL_ERROR, EMPTY_BYTES, REJECTED_BY
 cdef bytes REJECTED_BAD_REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
-cdef Fork _allocate_fork_object(Relay relay)
+cdef Fork _allocate_fork_object(ForwardingState forwarding)
 
 cdef class ServerRequest(PolicyRunner):
     cdef readonly Message message
     cdef readonly bytes datagram
     cdef readonly Address source
     cdef readonly int listener
-    cdef readonly Relay relay_state
+    cdef readonly ForwardingState forwarding
     cdef readonly str method
     cdef readonly object policy
     cdef public Transaction server_transaction
@@ -49,7 +49,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef public bint has_own_route, is_from_peer_node, is_resumed_after_takeover
     cdef public object stored_invite_replay
     cdef readonly object last_hop, in_dialog  # objects, for slots.pyx
-    cdef public Outcome outcome
+    cdef public RelayOutcome outcome
     cdef public int branch_count_before_last_relay
     cdef public int fallback_response_status
     cdef public bytes rejected_by
@@ -69,7 +69,7 @@ cdef class ServerRequest(PolicyRunner):
     cpdef bint _passes_forwarding_checks(self) except *
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
     cpdef bint ensure_transaction(self) except *
-    @cython.locals(worker=WorkerContext, relay=Relay, observer=DialogObserver, fork=Fork)
+    @cython.locals(worker=WorkerContext, forwarding=ForwardingState, observer=DialogObserver, fork=Fork)
     cpdef bint create_fork(self) except *
     @cython.locals(port=int)
     cpdef bint _hand_over_to_call_id_owner(self) except *
@@ -88,7 +88,7 @@ cdef class ServerRequest(PolicyRunner):
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature, observer=DialogObserver)
     cpdef run(self, object policy)
-    cpdef bint is_valid_await_target(self, PendingResult pending) except *
+    cpdef bint may_policy_await(self, AsyncOperation pending) except *
     cdef bint prepare_to_suspend(self) except *
     @cython.locals(feature=Feature)
     cdef _report_policy_wait(self, Fork fork)
@@ -99,15 +99,15 @@ cdef class ServerRequest(PolicyRunner):
     cpdef _reply_with_error(self, int status, str reason, bytes headers=*)
     cpdef on_policy_error(self, object error)
     cpdef dict log_context(self)
-    @cython.locals(outcome=Outcome, fork=Fork, now=double, feature=Feature)
-    cdef Outcome forward(
+    @cython.locals(outcome=RelayOutcome, fork=Fork, now=double, feature=Feature)
+    cdef RelayOutcome forward(
         self, list targets, object timeout, object response_timeout, bint continue_on_6xx=*
     )
-    @cython.locals(outcome=Outcome)
-    cpdef Outcome ensure_relay_outcome(self)
-    @cython.locals(fork=Fork, relay=Relay, observer=DialogObserver, branch=Branch)
+    @cython.locals(outcome=RelayOutcome)
+    cpdef RelayOutcome ensure_relay_outcome(self)
+    @cython.locals(fork=Fork, forwarding=ForwardingState, observer=DialogObserver, branch=Branch)
     cdef bint _reuse_fork(self) except *
-    @cython.locals(worker=WorkerContext, relay=Relay)
+    @cython.locals(worker=WorkerContext, forwarding=ForwardingState)
     cpdef ReplyRewriter _create_response_rewriter(self)
     @cython.locals(fork=Fork, observer=DialogObserver)
     cpdef on_policy_returned(self)

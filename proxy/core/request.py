@@ -19,13 +19,13 @@ from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
 from proxy.core.context import WorkerContext
 from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
-from proxy.core.hooks import DialogObserver, StoredInviteReplayAfterFailure, get_topology_filter
+from proxy.core.hooks import DialogObserver, InviteRecovery, get_topology_filter
 from proxy.core.loop_detection import has_looped
 from proxy.core.next_hop.route_names import resolve_routes_then_run_policy
-from proxy.core.outcome import Outcome
-from proxy.core.pending import PendingResult
+from proxy.core.outcome import RelayOutcome
+from proxy.core.pending import AsyncOperation
 from proxy.core.reject_reasons import record_rejection
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_topology_hiding_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
@@ -68,10 +68,10 @@ _MAX_TIMES_TO_POSTPONE_100_TRYING = 15
 _MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
 
 
-def _allocate_fork_object(relay: Relay) -> Fork:
+def _allocate_fork_object(forwarding: ForwardingState) -> Fork:
     """Create the fork for a request; a feature may substitute its own subclass."""
-    for feature in relay.worker.features.hooks_for_create_fork:
-        fork: Fork | None = feature.create_fork(relay)
+    for feature in forwarding.worker.features.hooks_for_create_fork:
+        fork: Fork | None = feature.create_fork(forwarding)
         if fork is not None:
             return fork
     return Fork.__new__(Fork)
@@ -98,8 +98,8 @@ class ServerRequest(PolicyRunner):
         self.datagram = message.data  # as received, whereas `message` may be replaced
         self.source = source
         self.listener = listener
-        self.relay_state = Relay.__new__(Relay)
-        self.relay_state.init_relay(worker, message, source, listener)
+        self.forwarding = ForwardingState.__new__(ForwardingState)
+        self.forwarding.init_forwarding_state(worker, message, source, listener)
         self.method = message.method
         self.policy: Callable[[Any], Coroutine[Any, Any, None]] | None = None
         self.server_transaction: Transaction | None = None
@@ -115,11 +115,11 @@ class ServerRequest(PolicyRunner):
         # accepted earlier by a worker or node that has since lost it
         self.is_resumed_after_takeover = False
         # set while the policy repeats that earlier run
-        self.stored_invite_replay: StoredInviteReplayAfterFailure | None = None
+        self.stored_invite_replay: InviteRecovery | None = None
         # read by nearly every policy; slots.pyx makes these fast
         self.last_hop = message.max_forwards == 0
         self.in_dialog = len(message.to_tag) > 0
-        self.outcome: Outcome | None = None
+        self.outcome: RelayOutcome | None = None
         self.branch_count_before_last_relay = 0  # number of branches before the latest `relay()`
         # status to send if the policy does nothing else, e.g. no gateway
         self.fallback_response_status = 0
@@ -141,7 +141,7 @@ class ServerRequest(PolicyRunner):
         """
         self.policy = policy
         message = self.message
-        if self.relay_state.is_invite and not self.in_dialog:
+        if self.forwarding.is_invite and not self.in_dialog:
             observer = self.worker.features.dialog_observer
             if observer is not None:
                 observer.on_initial_invite(self)
@@ -154,8 +154,8 @@ class ServerRequest(PolicyRunner):
             self.preprocess_route()
             if self.in_dialog:
                 for feature in self.worker.features.hooks_for_on_in_dialog_request:
-                    policy = feature.on_in_dialog_request(self.relay_state, policy)
-            if not self.has_own_route and len(self.relay_state.get_remaining_routes()) > 0:
+                    policy = feature.on_in_dialog_request(self.forwarding, policy)
+            if not self.has_own_route and len(self.forwarding.get_remaining_routes()) > 0:
                 policy = partial(resolve_routes_then_run_policy, policy)
         for feature in self.worker.features.hooks_for_on_request:
             handler = feature.on_request(self, policy)
@@ -164,12 +164,12 @@ class ServerRequest(PolicyRunner):
             policy = handler
         self.start(policy)
 
-    def is_valid_await_target(self, pending: PendingResult) -> bool:
+    def may_policy_await(self, pending: AsyncOperation) -> bool:
         """Return True if the policy may await the operation `pending`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
         """
-        if isinstance(pending, Outcome) and pending is not self.outcome:
+        if isinstance(pending, RelayOutcome) and pending is not self.outcome:
             return False
         return pending.is_operation_running and pending.waiter is None
 
@@ -236,14 +236,14 @@ class ServerRequest(PolicyRunner):
         if self.fork is not None:
             self._end_fork(self.fork, status)
         elif observer is not None:
-            observer.on_invite_rejected(self.relay_state, status)
+            observer.on_invite_rejected(self.forwarding, status)
 
     def on_policy_error(self, error: BaseException) -> None:
         """Log an exception in the policy and reply 500."""
         PolicyRunner.on_policy_error(self, error)
         self._reply_with_error(500, "")
 
-    def pause(self, seconds: float) -> PendingResult:
+    def pause(self, seconds: float) -> AsyncOperation:
         """Return an awaitable that finishes after `seconds`.
 
         It finishes at once if the policy is run again after a crash or failover and had already
@@ -267,21 +267,21 @@ class ServerRequest(PolicyRunner):
 
     def set_request_uri(self, uri: bytes) -> None:
         """Change the Request-URI, for both forwarding and the policy."""
-        self.relay_state.set_request_uri(uri)
+        self.forwarding.set_request_uri(uri)
         self._uri = None
 
     def preprocess_route(self) -> None:
         """Remove our own Route entries (RFC 3261 §16.4) and undo topology hiding."""
-        relay = self.relay_state
-        self.has_own_route = remove_own_routes(relay)
+        forwarding = self.forwarding
+        self.has_own_route = remove_own_routes(forwarding)
         if not self.has_own_route and self.undo_topology_hiding():
-            self.has_own_route = remove_own_routes(relay)
+            self.has_own_route = remove_own_routes(forwarding)
         if self.has_own_route:
-            if relay.flow_tokens:
-                relay.rewrite_in_dialog_from_to()
+            if forwarding.flow_tokens:
+                forwarding.rewrite_in_dialog_from_to()
             # This NOTIFY may create the subscription's dialog (RFC 6665 §4.3).
-            if self.method == "NOTIFY" and not relay.dialog_id:
-                relay.adds_record_route = True
+            if self.method == "NOTIFY" and not forwarding.dialog_id:
+                forwarding.adds_record_route = True
         else:
             for feature in self.worker.features.hooks_for_on_route_header_without_our_signature:
                 feature.on_route_header_without_our_signature(self)
@@ -295,31 +295,31 @@ class ServerRequest(PolicyRunner):
         if restored is None:
             return False
         self.message, hiding_state = restored
-        relay = self.relay_state
+        forwarding = self.forwarding
         # Preserve these fields: a transfer's INVITE already has its Via and dialog record.
         previous_state = (
-            relay.top_via,
-            relay.source_host_and_connection,
-            relay.adds_record_route,
-            relay.dialog_id,
-            relay.dialog,
+            forwarding.top_via,
+            forwarding.source_host_and_connection,
+            forwarding.adds_record_route,
+            forwarding.dialog_id,
+            forwarding.dialog,
         )
         if hiding_state is None:
-            hiding_state = relay.topology_hiding_state
-        relay.init_relay(self.worker, self.message, self.source, self.listener)
+            hiding_state = forwarding.topology_hiding_state
+        forwarding.init_forwarding_state(self.worker, self.message, self.source, self.listener)
         (
-            relay.top_via,
-            relay.source_host_and_connection,
-            relay.adds_record_route,
-            relay.dialog_id,
-            relay.dialog,
+            forwarding.top_via,
+            forwarding.source_host_and_connection,
+            forwarding.adds_record_route,
+            forwarding.dialog_id,
+            forwarding.dialog,
         ) = previous_state
-        relay.topology_hiding_state = hiding_state
+        forwarding.topology_hiding_state = hiding_state
         return True
 
     def passes_loop_checks(self) -> bool:
         """Return True if Max-Forwards and loop detection allow forwarding; sends no response."""
-        return self.message.max_forwards != 0 and not has_looped(self.relay_state, self.source)
+        return self.message.max_forwards != 0 and not has_looped(self.forwarding, self.source)
 
     def _passes_forwarding_checks(self) -> bool:
         """Return True if the request passes the checks for forwarding (RFC 3261 §16.3).
@@ -331,11 +331,11 @@ class ServerRequest(PolicyRunner):
         self.rejected_by = REJECTED_BAD_REQUEST
         if message.max_forwards == 0:
             self.reject(483)
-        elif has_looped(self.relay_state, self.source):
+        elif has_looped(self.forwarding, self.source):
             self.worker.counters.add(LOOPS_DETECTED, 1)
             self.reject(482)
         elif message.has(PROXY_REQUIRE) and (
-            unsupported := self.relay_state.unsupported_option_tags()
+            unsupported := self.forwarding.unsupported_option_tags()
         ):
             self.reject(420, b"Unsupported: " + unsupported + b"\r\n")
         elif message.header_count > _MAX_RELAYED_HEADER_LINES:
@@ -362,12 +362,12 @@ class ServerRequest(PolicyRunner):
             worker.counters.add(REJECTED_AT_TRANSACTION_LIMIT, 1)
             self._reject_no_capacity(503)
             return False
-        self.relay_state.top_via_with_received()
+        self.forwarding.top_via_with_received()
         self.server_transaction = layer.create_server_transaction(
             self.message, self.reply_address(), self.listener, self
         )
         worker.counters.add(SERVER_TRANSACTIONS_CREATED, 1)
-        if self.relay_state.is_invite:
+        if self.forwarding.is_invite:
             if worker.trying_delay_s > 0:
                 self.server_transaction.start_transaction_user_timer(
                     worker.now, worker.trying_delay_s, _SEND_100_TRYING_TIMER_ID
@@ -397,7 +397,7 @@ class ServerRequest(PolicyRunner):
         timeout: float | None,
         response_timeout: float | None,
         continue_on_6xx: bool = False,
-    ) -> Outcome:
+    ) -> RelayOutcome:
         """Forward the request statefully, and return the awaitable result.
 
         Args:
@@ -407,7 +407,7 @@ class ServerRequest(PolicyRunner):
             response_timeout: The seconds to wait for the first response from each address.
             continue_on_6xx: If True, a 6xx does not cancel the other branches.
         """
-        self.count_policy_operation()
+        self.count_async_operation()
         outcome = self.ensure_relay_outcome()
         if self.cancelled:
             self.reject(487)
@@ -437,12 +437,12 @@ class ServerRequest(PolicyRunner):
             return outcome
         fork.forwarding_attempt_number += 1
         fork.final_response_deadline_ms = 0
-        if timeout is None and self.worker.invite_timeout_s > 0 and self.relay_state.is_invite:
+        if timeout is None and self.worker.invite_timeout_s > 0 and self.forwarding.is_invite:
             timeout = self.worker.invite_timeout_s
         if timeout is not None:
             outcome.set_timeout(fork, timeout, now)
         if targets is None:
-            fork.start_single_target(default_target(self.relay_state, self.has_own_route), now)
+            fork.start_single_target(default_target(self.forwarding, self.has_own_route), now)
         elif len(targets) == 1:
             fork.start_single_target(targets[0], now)
         elif targets:
@@ -452,19 +452,19 @@ class ServerRequest(PolicyRunner):
             outcome.end(480)
         return outcome
 
-    def ensure_relay_outcome(self) -> Outcome:
-        """Return the `Outcome`, the object that a policy awaits for the result of `relay()`. A new
-        one is created if there is none yet, or if the previous one already has its result.
+    def ensure_relay_outcome(self) -> RelayOutcome:
+        """Return the `RelayOutcome`, the object that a policy awaits for the result of `relay()`. A
+        new one is created if there is none yet, or if the previous one already has its result.
         """
         outcome = self.outcome
         if outcome is None or outcome.status:
-            outcome = self.outcome = Outcome.__new__(Outcome)
+            outcome = self.outcome = RelayOutcome.__new__(RelayOutcome)
             outcome.init_outcome()
         return outcome
 
     def create_fork(self) -> bool:
         """Create the request's `Fork`; return False if dialog tracking rejects the request."""
-        worker, relay = self.worker, self.relay_state
+        worker, forwarding = self.worker, self.forwarding
         observer = worker.features.dialog_observer
         if (
             observer is not None
@@ -472,13 +472,15 @@ class ServerRequest(PolicyRunner):
             and not self._passes_dialog_tracking_check(observer)
         ):
             return False
-        if self.has_own_route and relay.dialog is None:
-            relay.fix_contact_after_nat_change()
+        if self.has_own_route and forwarding.dialog is None:
+            forwarding.fix_contact_after_nat_change()
         assert self.server_transaction is not None
-        fork = self.fork = _allocate_fork_object(relay)
-        fork.init_fork(self, worker, relay, self.server_transaction)
+        fork = self.fork = _allocate_fork_object(forwarding)
+        fork.init_fork(self, worker, forwarding, self.server_transaction)
         # only the responses to INVITE, UPDATE and BYE change a dialog
-        if relay.dialog is not None and (relay.is_invite or self.method in ("BYE", "UPDATE")):
+        if forwarding.dialog is not None and (
+            forwarding.is_invite or self.method in ("BYE", "UPDATE")
+        ):
             fork.dialog_observer = observer
         return True
 
@@ -491,7 +493,11 @@ class ServerRequest(PolicyRunner):
         If all earlier branches have ended, their 3xx responses are replaced by 503, so that the
         caller is not redirected should the new attempt fail.
         """
-        fork, relay, observer = self.fork, self.relay_state, self.worker.features.dialog_observer
+        fork, forwarding, observer = (
+            self.fork,
+            self.forwarding,
+            self.worker.features.dialog_observer,
+        )
         assert fork is not None
         self._end_policy_wait()
         if not fork.open_branch_count:  # otherwise this relay joins the running one
@@ -500,11 +506,11 @@ class ServerRequest(PolicyRunner):
             for branch in fork.branches:
                 if 300 <= branch.status < 400:
                     replace_response_with_503(branch)
-        if observer is None or not relay.is_invite or self.is_from_peer_node or self.in_dialog:
+        if observer is None or not forwarding.is_invite or self.is_from_peer_node or self.in_dialog:
             return True
         if not self._passes_dialog_tracking_check(observer):
             return False
-        if relay.dialog is not None:
+        if forwarding.dialog is not None:
             fork.dialog_observer = observer
         return True
 
@@ -513,7 +519,7 @@ class ServerRequest(PolicyRunner):
 
         If not, send the error response and return False.
         """
-        status = dialog_observer.before_forward(self.relay_state)
+        status = dialog_observer.before_forward(self.forwarding)
         if status:
             self._reject_no_capacity(status)
         return status == 0
@@ -522,11 +528,11 @@ class ServerRequest(PolicyRunner):
         """Return the object that passes this request's responses to the policy's `on_reply` handler
         and restores their From and To. Return None if responses need no rewriting.
         """
-        worker, relay = self.worker, self.relay_state
+        worker, forwarding = self.worker, self.forwarding
         if worker.policy_reply_handler is None:
-            has_changes = relay.headers_before_rewrite or relay.strips_path_from_response
-            return ReplyRewriter(relay, worker.server_identity, None) if has_changes else None
-        return ReplyRewriter(relay, worker.server_identity, self._run_on_reply_handler)
+            has_changes = forwarding.headers_before_rewrite or forwarding.strips_path_from_response
+            return ReplyRewriter(forwarding, worker.server_identity, None) if has_changes else None
+        return ReplyRewriter(forwarding, worker.server_identity, self._run_on_reply_handler)
 
     def _run_on_reply_handler(self, reply: Reply) -> bool:
         """Call the policy's `on_reply` handler for a response; return False if it raised an
@@ -550,7 +556,7 @@ class ServerRequest(PolicyRunner):
             self.stored_invite_replay.defer_cancel_until_branches_restored(reason)
             return
         self.cancelled = True
-        dialog = self.relay_state.dialog
+        dialog = self.forwarding.dialog
         if dialog is not None:
             dialog.cancelled = True
         fork = self.fork
@@ -580,7 +586,7 @@ class ServerRequest(PolicyRunner):
                 self.reject(500)
             observer = self.worker.features.dialog_observer
             if observer is not None:
-                observer.on_invite_rejected(self.relay_state, self.final_status)
+                observer.on_invite_rejected(self.forwarding, self.final_status)
         elif self.final_status:
             self._end_fork(fork, self.final_status)
         elif self.dropped:
@@ -592,7 +598,7 @@ class ServerRequest(PolicyRunner):
 
     def _end_fork(self, fork: Fork, status: int) -> None:
         """Cancel the fork's branches because the request was replied to locally or dropped."""
-        if self.relay_state.dialog is not None and not self.in_dialog:
+        if self.forwarding.dialog is not None and not self.in_dialog:
             # the dialog may have been created after the fork
             fork.dialog_observer = self.worker.features.dialog_observer
         self._end_policy_wait()
@@ -613,8 +619,8 @@ class ServerRequest(PolicyRunner):
         """
         if self.is_resumed_after_takeover and _did_other_node_forward_cancel(fork):
             self.cancelled = fork.cancelled = True
-            if self.relay_state.dialog is not None:
-                self.relay_state.dialog.cancelled = True
+            if self.forwarding.dialog is not None:
+                self.forwarding.dialog.cancelled = True
         for feature in self.worker.features.hooks_for_on_fork_failed:
             if feature.on_fork_failed(self, fork, now):
                 return
@@ -633,7 +639,7 @@ class ServerRequest(PolicyRunner):
 
     def _forward_best_failure(self, fork: Fork) -> None:
         """Forward the fork's best failure upstream, and record it in the CDR or history."""
-        if not self.in_dialog and self.relay_state.dialog is None:
+        if not self.in_dialog and self.forwarding.dialog is None:
             history.add_failed_call_event(self)
         elif not self.in_dialog:
             # the dialog may have been created after the fork
@@ -648,13 +654,13 @@ class ServerRequest(PolicyRunner):
         self.fork = None  # the fork stays alive for 2xx retransmissions
         if (
             fork.dialog_observer is None
-            and self.relay_state.dialog is not None
+            and self.forwarding.dialog is not None
             and not self.in_dialog
         ):
             # A dialog created while the call was ringing would never see the call end.
-            self.relay_state.dialog.on_failure(self.final_status)
+            self.forwarding.dialog.on_failure(self.final_status)
         for feature in self.worker.features.hooks_for_on_fork_succeeded:
-            feature.on_fork_succeeded(self.relay_state)
+            feature.on_fork_succeeded(self.forwarding)
         outcome = self.outcome
         if outcome is not None:
             outcome.end(fork.final_status)
@@ -734,7 +740,7 @@ class ServerRequest(PolicyRunner):
         if status == 200 and self.method == "OPTIONS":
             headers += _missing_options_reply_headers(headers)
         tag = worker.branch_and_route_signer.local_to_tag(self.message) if status > 100 else b""
-        via = self.relay_state.top_via or None
+        via = self.forwarding.top_via or None
         source = self.source if via is None else None
         copies_record_route = (  # RFC 3261 §12.1.1
             100 < status < 300
@@ -745,10 +751,8 @@ class ServerRequest(PolicyRunner):
         datagram = build_response(
             self.message, status, reason, tag, headers, body, via, copies_record_route, source
         )
-        if self.relay_state.topology_hiding_state is not None:
-            datagram = get_topology_filter(worker).rewrite_local_response(
-                self.relay_state, datagram
-            )
+        if self.forwarding.topology_hiding_state is not None:
+            datagram = get_topology_filter(worker).rewrite_local_response(self.forwarding, datagram)
         if status >= 200:
             self.final_status = status
             if status == 483:
@@ -769,7 +773,7 @@ class ServerRequest(PolicyRunner):
 
         A digest challenge does not count as a rejection.
         """
-        fork, dialog = self.fork, self.relay_state.dialog
+        fork, dialog = self.fork, self.forwarding.dialog
         if self.cancelled or (not self.rejected_by and status in CHALLENGE_STATUSES):
             return
         branch = (
@@ -777,7 +781,7 @@ class ServerRequest(PolicyRunner):
             if fork is None or not fork.branches
             else fork.best_failed_branch(self.branch_count_before_last_relay)
         )
-        cdr_fields = record_rejection(self.relay_state, branch, self.rejected_by, status, reason)
+        cdr_fields = record_rejection(self.forwarding, branch, self.rejected_by, status, reason)
         if dialog is None:
             history.add_rejection_event(self, cdr_fields, status)
         else:

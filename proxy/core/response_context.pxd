@@ -3,7 +3,7 @@ from proxy.core.branch cimport (
     Branch, BranchOwner, address_after_nat_rebinding, responder_nat_address,
 )
 from proxy.core.hooks cimport DialogObserver, get_topology_filter
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.signing.flow_token cimport edits_adding_callee_flow_token, contact_with_address
 from proxy.dialog.route_set cimport has_contact_uri, remote_target
 from proxy.registrar.lookup cimport Target
@@ -39,5 +39,5 @@ cdef class ResponseContext(BranchOwner):
     cpdef int best_failure_status(self, int first_index=*) except -1
     cpdef int _upstream_status_for_failure(self, int status) except -1
     cpdef _send_generated_failure(self, int status, double now)
-    @cython.locals(relay=Relay)
+    @cython.locals(forwarding=ForwardingState)
     cpdef bytes build_failure_response(self, int status)

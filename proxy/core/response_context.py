@@ -85,7 +85,7 @@ class ResponseContext(BranchOwner):
             if not datagram:
                 return
         if self.hides_topology and message is not None:
-            dialog = None if self.relay is None else self.relay.dialog
+            dialog = None if self.forwarding is None else self.forwarding.dialog
             datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, dialog)
         if status >= 200:
             self.final_status = status
@@ -178,7 +178,7 @@ class ResponseContext(BranchOwner):
         if self.cancelled:
             return 487
         if status == STATUS_FLOW_FAILED:  # a registrar that routes via our Path must get the 430
-            return STATUS_FLOW_FAILED if b";phone=" in self.relay.flow_tokens else 480
+            return STATUS_FLOW_FAILED if b";phone=" in self.forwarding.flow_tokens else 480
         return 500 if status == 503 else status
 
     def _send_generated_failure(self, status: int, now: float) -> None:
@@ -193,11 +193,18 @@ class ResponseContext(BranchOwner):
 
     def build_failure_response(self, status: int) -> bytes:
         """Return a locally generated failure response to the request."""
-        relay = self.relay
-        tag = self.worker.branch_and_route_signer.local_to_tag(relay.message)
+        forwarding = self.forwarding
+        tag = self.worker.branch_and_route_signer.local_to_tag(forwarding.message)
         datagram = build_response(
-            relay.message, status, reason_phrase(status), tag, b"", b"", relay.top_via, False
+            forwarding.message,
+            status,
+            reason_phrase(status),
+            tag,
+            b"",
+            b"",
+            forwarding.top_via,
+            False,
         )
-        if relay.topology_hiding_state is not None:
-            datagram = get_topology_filter(self.worker).rewrite_local_response(relay, datagram)
+        if forwarding.topology_hiding_state is not None:
+            datagram = get_topology_filter(self.worker).rewrite_local_response(forwarding, datagram)
         return datagram

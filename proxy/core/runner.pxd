@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.fork cimport ForkOwner
-from proxy.core.pending cimport PendingResult
+from proxy.core.pending cimport AsyncOperation
 from proxy.core.context cimport WorkerContext
 
 cdef extern from "Python.h":
@@ -21,15 +21,15 @@ cdef inline object _advance(object coroutine, object sentinel):
 cdef int POLICY_ERRORS, MAX_ASYNC_OPERATIONS_PER_REQUEST
 
 @cython.final
-cdef class Sleep(PendingResult):
+cdef class SleepAwaitable(AsyncOperation):
     pass
 
-cdef PendingResult _POLICY_FINISHED_SENTINEL
+cdef AsyncOperation _POLICY_FINISHED_SENTINEL
 
 cdef class PolicyRunner(ForkOwner):
     cdef readonly WorkerContext worker
     cdef public object coroutine
-    cdef public PendingResult awaited_operation
+    cdef public AsyncOperation awaited_operation
     cdef public int operation_count
     cdef bint has_unawaited_authorize
     cdef init_runner(self, WorkerContext worker)
@@ -38,11 +38,11 @@ cdef class PolicyRunner(ForkOwner):
     cpdef start(self, object policy)
     cpdef resume_policy(self)
     cdef _advance_policy(self)
-    cpdef bint is_valid_await_target(self, PendingResult pending) except *
+    cpdef bint may_policy_await(self, AsyncOperation pending) except *
     cdef bint prepare_to_suspend(self) except *
-    cpdef resume(self, PendingResult pending)
-    cpdef count_policy_operation(self)
-    cpdef PendingResult start_pending_timeout(self, PendingResult pending, double seconds)
+    cpdef resume(self, AsyncOperation pending)
+    cpdef count_async_operation(self)
+    cpdef AsyncOperation start_pending_timeout(self, AsyncOperation pending, double seconds)
     cpdef on_policy_returned(self)
     cdef on_bad_message(self, object error)
     cpdef on_policy_error(self, object error)

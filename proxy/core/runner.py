@@ -13,7 +13,7 @@ import cython
 
 from proxy.core.context import WorkerContext
 from proxy.core.fork import ForkOwner
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.core.policy_errors import policy_error_location, should_log_nth_error
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS, MissingAwaitError
 from proxy.errors import BadMessage, PolicyAborted, RequestRejected
@@ -32,7 +32,7 @@ if not cython.compiled:
         return next(coroutine.__await__(), sentinel)
 
 
-class Sleep(PendingResult):
+class SleepAwaitable(AsyncOperation):
     """The awaitable that suspends a policy coroutine until a timer expires."""
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -41,7 +41,7 @@ class Sleep(PendingResult):
 
 
 # returned instead of an awaitable when the policy has finished
-_POLICY_FINISHED_SENTINEL = PendingResult()
+_POLICY_FINISHED_SENTINEL = AsyncOperation()
 
 
 class PolicyRunner(ForkOwner):
@@ -57,8 +57,8 @@ class PolicyRunner(ForkOwner):
         `super().__init__`, which is slow in compiled code.
         """
         self.worker = worker
-        self.coroutine: Coroutine[PendingResult, None, None] | None = None
-        self.awaited_operation: PendingResult | None = None
+        self.coroutine: Coroutine[AsyncOperation, None, None] | None = None
+        self.awaited_operation: AsyncOperation | None = None
         self.operation_count = 0
         self.has_unawaited_authorize = False  # authorize() was called, and not awaited yet
 
@@ -121,7 +121,7 @@ class PolicyRunner(ForkOwner):
             if awaited is _POLICY_FINISHED_SENTINEL:
                 self.coroutine = None
                 self.on_policy_returned()
-            elif not isinstance(awaited, PendingResult) or not self.is_valid_await_target(awaited):
+            elif not isinstance(awaited, AsyncOperation) or not self.may_policy_await(awaited):
                 self.coroutine = None
                 self.on_policy_error(
                     TypeError("the policy awaited an object that sipherd cannot complete")
@@ -132,7 +132,7 @@ class PolicyRunner(ForkOwner):
             else:
                 self.coroutine = None
 
-    def is_valid_await_target(self, pending: PendingResult) -> bool:
+    def may_policy_await(self, pending: AsyncOperation) -> bool:
         """Return True if the policy may await the operation `pending`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
@@ -145,13 +145,13 @@ class PolicyRunner(ForkOwner):
         """
         return True
 
-    def resume(self, pending: PendingResult) -> None:
+    def resume(self, pending: AsyncOperation) -> None:
         """Resume the policy coroutine if it is waiting for the completed operation `pending`."""
         if pending is self.awaited_operation:
             self.awaited_operation = None
             self.resume_policy()
 
-    def count_policy_operation(self) -> None:
+    def count_async_operation(self) -> None:
         """Count one relay, lookup or wait by the policy, to detect an endless loop.
 
         Raise RuntimeError if one policy invocation exceeds the limit on such operations.
@@ -163,16 +163,16 @@ class PolicyRunner(ForkOwner):
                 "relays, lookups and waits"
             )
 
-    def pause(self, seconds: float) -> PendingResult:
+    def pause(self, seconds: float) -> AsyncOperation:
         """Return an awaitable that finishes after `seconds`."""
-        return self.start_pending_timeout(Sleep(), seconds)
+        return self.start_pending_timeout(SleepAwaitable(), seconds)
 
-    def start_pending_timeout(self, pending: PendingResult, seconds: float) -> PendingResult:
+    def start_pending_timeout(self, pending: AsyncOperation, seconds: float) -> AsyncOperation:
         """Start the timeout of the asynchronous operation `pending`, and return the operation.
 
         Raise `RequestRejected` (503) if too many operations are pending already.
         """
-        self.count_policy_operation()
+        self.count_async_operation()
         if not self.worker.pending_policy_operations.try_add_with_timeout(
             pending, seconds, self.worker.now
         ):

@@ -6,7 +6,7 @@ from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.targets cimport target_for_request_uri
 from proxy.core.signing.flow_token cimport contact_with_address, edits_adding_callee_flow_token
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.route cimport try_remove_own_route_fast
 from proxy.core.targets cimport check_destination_allowed
 from proxy.core.context cimport WorkerContext
@@ -44,7 +44,7 @@ cdef tuple _callee_nat_header_edits(
     WorkerContext worker, Message response, Address source, int listener
 )
 @cython.locals(
-    relay=Relay, observer=DialogObserver, target=Target, address=Address, out_listener=int,
+    forwarding=ForwardingState, observer=DialogObserver, target=Target, address=Address, out_listener=int,
     branch=bytes,
 )
 cpdef bint forward_ack_fast(
@@ -64,6 +64,6 @@ cpdef list _stateless_targets(ProxyRequest request)
 cpdef bint _is_from_registered_host(ProxyRequest request) except *
 @cython.locals(address=Address)
 cpdef _send_to_target(ProxyRequest request, Target target, int max_breadth, int challenge_count)
-@cython.locals(worker=WorkerContext, relay=Relay, listener=int, branch=bytes)
+@cython.locals(worker=WorkerContext, forwarding=ForwardingState, listener=int, branch=bytes)
 cpdef _send_to_address(ProxyRequest request, Target target, Address address, int max_breadth,
                        int challenge_count)

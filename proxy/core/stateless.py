@@ -21,7 +21,7 @@ from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import pop_own_routes_using_dns_cache
 from proxy.core.privacy import identity_removal_edits, is_trusted
 from proxy.core.proxy_request import ProxyRequest, make_request
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.signing.flow_token import (
     callee_contact_token,
     contact_with_address,
@@ -108,7 +108,7 @@ def handle_unmatched_response(
         if address is not None and worker.branch_and_route_signer.verify_via_branch(
             message.branch, next_via.branch, origin, message
         ):
-            if observer is not None and observer.take_over_call_in_setup(
+            if observer is not None and observer.take_over_orphaned_call_setup(
                 message, received, source, listener
             ):
                 return b""
@@ -271,34 +271,34 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
         if restored is None:
             return False
         ack, hiding_state = restored
-    relay = Relay.__new__(Relay)
-    relay.init_relay(worker, ack, source, listener)
-    relay.topology_hiding_state = hiding_state
-    if not try_remove_own_route_fast(relay):
+    forwarding = ForwardingState.__new__(ForwardingState)
+    forwarding.init_forwarding_state(worker, ack, source, listener)
+    forwarding.topology_hiding_state = hiding_state
+    if not try_remove_own_route_fast(forwarding):
         return False
-    if relay.flow_tokens:
-        relay.rewrite_in_dialog_from_to()
+    if forwarding.flow_tokens:
+        forwarding.rewrite_in_dialog_from_to()
     observer = worker.features.dialog_observer
-    if observer is not None and not observer.before_stateless_request(relay):
+    if observer is not None and not observer.before_stateless_request(forwarding):
         return True
-    target = target_for_request_uri(relay)
-    address = relay.get_cached_target_address(target)
-    out_listener = -1 if address is None else relay.select_listener(target, address)
+    target = target_for_request_uri(forwarding)
+    address = forwarding.get_cached_target_address(target)
+    out_listener = -1 if address is None else forwarding.select_listener(target, address)
     if address is None or out_listener < 0:
         return False
-    if check_destination_allowed(relay, target, address, False):
+    if check_destination_allowed(forwarding, target, address, False):
         return True
-    relay.top_via_with_received()
-    branch = relay.make_via_branch(target, 0)
+    forwarding.top_via_with_received()
+    branch = forwarding.make_via_branch(target, 0)
     worker.transaction_layer.send_stateless(
-        relay.build_branch_request(target, branch, out_listener, relay.max_breadth()),
+        forwarding.build_branch_request(target, branch, out_listener, forwarding.max_breadth()),
         address,
         out_listener,
     )
     worker.counters.add(STATELESS_REQUESTS_FORWARDED, 1)
     worker.counters.add(REQUESTS_FORWARDED, 1)
     if observer is not None:
-        observer.on_ack_sent(relay)
+        observer.on_ack_sent(forwarding)
     return True
 
 
@@ -330,7 +330,7 @@ def _route_rewritten_ack(
 ) -> None:
     """Call `route` for `ack`, the copy of `request` whose SDP the media relay has rewritten."""
     ack_request = make_request(request.worker, ack, request.source, request.listener)
-    ack_request.relay_state.topology_hiding_state = request.relay_state.topology_hiding_state
+    ack_request.forwarding.topology_hiding_state = request.forwarding.topology_hiding_state
     if _prepare_stateless_request(ack_request):
         route(ack_request)
 
@@ -345,7 +345,7 @@ def report_ack_sent(ack: ProxyRequest) -> None:
     """Tell dialog tracking that an ACK was forwarded."""
     observer = ack.worker.features.dialog_observer
     if observer is not None:
-        observer.on_ack_sent(ack.relay_state)
+        observer.on_ack_sent(ack.forwarding)
 
 
 def forward_unmatched_cancel(request: ProxyRequest, may_rewrite_from: bool) -> bool:
@@ -355,7 +355,7 @@ def forward_unmatched_cancel(request: ProxyRequest, may_rewrite_from: bool) -> b
     `_send_to_default_targets` for `may_rewrite_from`.
     """
     observer = request.worker.features.dialog_observer
-    if observer is not None and observer.take_over_call_in_setup(
+    if observer is not None and observer.take_over_orphaned_call_setup(
         request.message, request.datagram, request.source, request.listener
     ):
         return True
@@ -375,16 +375,16 @@ def _prepare_stateless_request(request: ProxyRequest) -> bool:
     """
     if request.message.has(ROUTE) or request.in_dialog:
         request.preprocess_route()
-        if not request.has_own_route and len(request.relay_state.get_remaining_routes()) > 0:
+        if not request.has_own_route and len(request.forwarding.get_remaining_routes()) > 0:
             pop_own_routes_using_dns_cache(request)
     if not request.has_own_route:
-        request.relay_state.topology_hiding_state = get_topology_filter(
+        request.forwarding.topology_hiding_state = get_topology_filter(
             request.worker
         ).hiding_state_of_invite(request.message)
     observer = request.worker.features.dialog_observer
     if observer is None or len(request.message.to_tag) == 0:
         return True
-    return observer.before_stateless_request(request.relay_state)
+    return observer.before_stateless_request(request.forwarding)
 
 
 def _send_to_default_targets(request: ProxyRequest, may_rewrite_from: bool) -> bool:
@@ -396,7 +396,7 @@ def _send_to_default_targets(request: ProxyRequest, may_rewrite_from: bool) -> b
     """
     targets = _stateless_targets(request)
     if may_rewrite_from and not request.has_own_route:
-        request.relay_state.anonymize_from()
+        request.forwarding.anonymize_from()
     return send_stateless_request(request, targets)
 
 
@@ -405,7 +405,7 @@ def send_stateless_request(request: ProxyRequest, targets: list[Target]) -> bool
     or because of Max-Forwards, Max-Breadth or a loop.
     """
     # RFC 5393 §5.3: bindings that point at each other must not multiply an ACK
-    breadth = request.relay_state.max_breadth() // len(targets) if targets else 0
+    breadth = request.forwarding.max_breadth() // len(targets) if targets else 0
     if breadth == 0 or not request.passes_loop_checks():
         request.worker.counters.add(REQUESTS_DROPPED, 1)
         return False
@@ -425,7 +425,7 @@ def _send_cancel_to_likely_targets(cancel: ProxyRequest, dialog_observer: Dialog
         return
     if is_trusted(cancel.worker, cancel.source) or _is_from_registered_host(cancel):
         for target, challenges in dialog_observer.guess_cancel_targets_after_node_failure(
-            cancel.relay_state
+            cancel.forwarding
         ):
             _send_to_target(cancel, target, 1, challenges)
 
@@ -438,14 +438,14 @@ def _stateless_targets(request: ProxyRequest) -> list[Target]:
     domain is forwarded only if a registered phone sent it.
     """
     if request.has_own_route:
-        return [target_for_request_uri(request.relay_state)]
+        return [target_for_request_uri(request.forwarding)]
     if request.has_route:
         return []
     if request.is_for_us:
         phones = request.worker.registrar.lookup_targets(request.uri, "INVITE", request.worker.wall)
-        return reachable_targets(request.worker, request, request.relay_state.request_uri, phones)
+        return reachable_targets(request.worker, request, request.forwarding.request_uri, phones)
     if request.is_from_us and _is_from_registered_host(request):
-        return [target_for(request.relay_state.request_uri)]
+        return [target_for(request.forwarding.request_uri)]
     return []
 
 
@@ -469,7 +469,7 @@ def _send_to_target(
     `challenge_count` is how often the INVITE was sent again with credentials and a higher CSeq.
     """
     try:
-        address = request.relay_state.resolve_target(
+        address = request.forwarding.resolve_target(
             target, _PendingStatelessSend(request, target, max_breadth, challenge_count)
         )
     except NextHopUnreachable:
@@ -488,20 +488,20 @@ def _send_to_address(
     `challenge_count` is how often the INVITE was sent again with credentials and a higher CSeq.
     """
     worker = request.worker
-    relay = request.relay_state
-    listener = relay.select_listener(target, address)
-    if listener < 0 or check_destination_allowed(relay, target, address, False):
+    forwarding = request.forwarding
+    listener = forwarding.select_listener(target, address)
+    if listener < 0 or check_destination_allowed(forwarding, target, address, False):
         worker.counters.add(REQUESTS_DROPPED, 1)
         return
-    relay.top_via_with_received()
-    branch = relay.make_via_branch(target, MAX_RESOLVED_TARGETS * challenge_count)
+    forwarding.top_via_with_received()
+    branch = forwarding.make_via_branch(target, MAX_RESOLVED_TARGETS * challenge_count)
     if challenge_count:
-        increase_cseq(relay, challenge_count)
+        increase_cseq(forwarding, challenge_count)
     worker.transaction_layer.send_stateless(
-        relay.build_branch_request(target, branch, listener, max_breadth), address, listener
+        forwarding.build_branch_request(target, branch, listener, max_breadth), address, listener
     )
     if challenge_count:
-        increase_cseq(relay, 0)
+        increase_cseq(forwarding, 0)
     worker.counters.add(STATELESS_REQUESTS_FORWARDED, 1)
     worker.counters.add(REQUESTS_FORWARDED, 1)
 

@@ -13,7 +13,7 @@ from proxy.core.next_hop.flows cimport (
     filter_reachable_targets,
     party_address_after_reconnect,
 )
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
@@ -23,8 +23,8 @@ cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_NAT_ADDRES
 cdef int CALLER_NAT_ADDRESS_INDEX, REPLACES, SIP_PORT, TO_URI_INDEX
 
 @cython.locals(target=Target, token_target=Target, dialog=Dialog, feature=Feature)
-cpdef Target target_for_request_uri(Relay relay)
-cpdef retarget_if_flow_closed(Relay relay, Target target)
+cpdef Target target_for_request_uri(ForwardingState forwarding)
+cpdef retarget_if_flow_closed(ForwardingState forwarding, Target target)
 @cython.locals(uri=Uri, caller=Uri, contact_uri=Uri, key=bytes, phone=Target)
 cpdef Target _out_of_dialog_target(WorkerContext worker, Message request, bytes request_uri)
 @cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, real_address=bytes, target=Target)
@@ -33,5 +33,5 @@ cdef Target _target_from_replaces(WorkerContext worker, bytes replaces, bytes re
 cpdef list reachable_targets(WorkerContext worker, object request, bytes called_uri, list phones)
 @cython.locals(feature=Feature, status=int)
 cpdef int check_destination_allowed(
-    Relay relay, Target target, Address address, bint is_from_dns
+    ForwardingState forwarding, Target target, Address address, bint is_from_dns
 ) except -1

@@ -18,7 +18,7 @@ from proxy.core.next_hop.flows import (
     party_address_after_reconnect,
     switch_to_current_flow,
 )
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.layout import (
     CALLER_CONTACT_INDEX,
@@ -42,7 +42,7 @@ from proxy.sip.references import split_replaces_value
 from proxy.sip.uri import aor_key, parse_uri, uri_with
 
 
-def target_for_request_uri(relay: Relay) -> Target:
+def target_for_request_uri(forwarding: ForwardingState) -> Target:
     """Return the target of a request that is forwarded to its Request-URI (RFC 3261 §16.5).
 
     The Request-URI may be the Contact of a phone behind NAT, with no proxy in between. The phone's
@@ -53,22 +53,24 @@ def target_for_request_uri(relay: Relay) -> Target:
     single dialog record may then lack the address, whereas each pass through this server has its
     own Route entry.
     """
-    if not relay.message.to_tag:
-        if relay.flow_tokens:
-            for feature in relay.worker.features.hooks_for_target_encoded_in_own_route_entry:
-                token_target = feature.target_encoded_in_own_route_entry(relay)
+    if not forwarding.message.to_tag:
+        if forwarding.flow_tokens:
+            for feature in forwarding.worker.features.hooks_for_target_encoded_in_own_route_entry:
+                token_target = feature.target_encoded_in_own_route_entry(forwarding)
                 if token_target is not None:
                     return token_target
-        if not relay.get_remaining_routes():
-            return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
-    target = target_for(relay.request_uri)
-    if relay.message.to_tag:
+        if not forwarding.get_remaining_routes():
+            return _out_of_dialog_target(
+                forwarding.worker, forwarding.message, forwarding.request_uri
+            )
+    target = target_for(forwarding.request_uri)
+    if forwarding.message.to_tag:
         target.uri_source_flags = TARGET_FROM_SIGNED_ROUTE_FLAG
-    if relay.worker.server_identity.advertised_name_by_hostport and relay.message.to_tag:
-        target.our_name = _own_host_name_from_route(relay)
-    if relay.get_remaining_routes():
+    if forwarding.worker.server_identity.advertised_name_by_hostport and forwarding.message.to_tag:
+        target.our_name = _own_host_name_from_route(forwarding)
+    if forwarding.get_remaining_routes():
         return target
-    dialog = relay.dialog
+    dialog = forwarding.dialog
     if (
         dialog is not None
         and dialog.callee_leg_offset >= 0
@@ -80,39 +82,45 @@ def target_for_request_uri(relay: Relay) -> Target:
             )
         else:
             target.received = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
-    if not target.received and relay.flow_tokens:
-        target.received = relay.recipient_nat_address(target.uri)
-    retarget_if_flow_closed(relay, target)
+    if not target.received and forwarding.flow_tokens:
+        target.received = forwarding.recipient_nat_address(target.uri)
+    retarget_if_flow_closed(forwarding, target)
     return target
 
 
-def retarget_if_flow_closed(relay: Relay, target: Target) -> None:
+def retarget_if_flow_closed(forwarding: ForwardingState, target: Target) -> None:
     """If the target's connection has closed, switch to the phone's current connection."""
-    if not is_reachable(relay.worker, target):
-        switch_to_current_flow(relay.worker, _recipient_aor(relay), target)
+    if not is_reachable(forwarding.worker, target):
+        switch_to_current_flow(forwarding.worker, _recipient_aor(forwarding), target)
 
 
-def _recipient_aor(relay: Relay) -> bytes:
+def _recipient_aor(forwarding: ForwardingState) -> bytes:
     """Return the address of record of the party to which a request is going.
 
     This is normally the To URI. In a transferred call, the To header still names the party that has
     left, so the URI is read from the dialog record instead.
     """
-    dialog = relay.dialog
-    if dialog is None or not relay.message.to_tag or not has_bridge_state(dialog.encoded_record):
-        return relay.message.to_addr.uri
+    dialog = forwarding.dialog
+    if (
+        dialog is None
+        or not forwarding.message.to_tag
+        or not has_bridge_state(dialog.encoded_record)
+    ):
+        return forwarding.message.to_addr.uri
     return read_dialog_string(
         dialog.encoded_record, TO_URI_INDEX if dialog.from_caller else FROM_URI_INDEX
     )
 
 
-def _own_host_name_from_route(relay: Relay) -> bytes:
+def _own_host_name_from_route(forwarding: ForwardingState) -> bytes:
     """Return the host name that the request's recipient uses for this server, as recorded in this
     server's Route entry; empty if there is none.
     """
-    routes = relay.message.values(ROUTE)[: relay.own_route_count]
+    routes = forwarding.message.values(ROUTE)[: forwarding.own_route_count]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
-    names: dict[tuple[bytes, int], bytes] = relay.worker.server_identity.advertised_name_by_hostport
+    names: dict[tuple[bytes, int], bytes] = (
+        forwarding.worker.server_identity.advertised_name_by_hostport
+    )
     return b"" if uri is None else names.get((uri.host, uri.port), b"")
 
 
@@ -197,8 +205,8 @@ def reachable_targets(
         phones = [phone for phone in phones if is_secure_target(phone)]
     for feature in worker.features.hooks_for_select_contacts:
         phones = feature.select_contacts(request, called_uri, phones)
-    for feature in worker.features.hooks_for_triggers_push:
-        if feature.triggers_push(request.method):
+    for feature in worker.features.hooks_for_method_triggers_push_notification:
+        if feature.method_triggers_push_notification(request.method):
             return [
                 target
                 for target in phones
@@ -217,13 +225,13 @@ def is_secure_target(phone: Target) -> bool:
 
 
 def check_destination_allowed(
-    relay: Relay, target: Target, address: Address, is_from_dns: bool
+    forwarding: ForwardingState, target: Target, address: Address, is_from_dns: bool
 ) -> int:
     """Ask the installed features, such as toll fraud protection, whether a request may be sent to
     `address`. Return 0 if all allow it, or else the SIP status code with which the branch fails.
     """
-    for feature in relay.worker.features.hooks_for_check_destination:
-        status = feature.check_destination(relay, target, address, is_from_dns)
+    for feature in forwarding.worker.features.hooks_for_check_destination:
+        status = feature.check_destination(forwarding, target, address, is_from_dns)
         if status:
             return status
     return 0

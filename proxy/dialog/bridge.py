@@ -20,7 +20,7 @@ from proxy.shm.little_endian import get_u32
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
 
-class CallEndpoint(NamedTuple):
+class CallPartyReference(NamedTuple):
     """A reference to one party's end of a call: the caller's or the callee's.
 
     `dialog_key` and `dialog_id` identify the dialog record, and `callee_tag` is the To tag of the
@@ -33,9 +33,9 @@ class CallEndpoint(NamedTuple):
     is_caller: bool
 
     @property
-    def other_party_endpoint(self) -> CallEndpoint:
-        """The `CallEndpoint` of the other party in this call: the callee if this one is the caller,
-        and the caller otherwise.
+    def other_party_endpoint(self) -> CallPartyReference:
+        """The `CallPartyReference` of the other party in this call: the callee if this one is the
+        caller, and the caller otherwise.
         """
         return self._replace(is_caller=not self.is_caller)
 
@@ -103,14 +103,14 @@ class Bridge(SerializableState):
     }
 
     @property
-    def bridged_endpoint(self) -> CallEndpoint | None:
+    def bridged_endpoint(self) -> CallPartyReference | None:
         """A reference to the call that this one is bridged to, or None if there is none.
 
         The reference identifies the party that has left that call, not the party that remains.
         """
         if not self.bridged_dialog_key:
             return None
-        return CallEndpoint(
+        return CallPartyReference(
             self.bridged_dialog_key,
             self.bridged_dialog_id,
             self.bridged_callee_tag,
@@ -229,9 +229,9 @@ class TransferState(SerializableState):
     }
 
     @property
-    def target_endpoint(self) -> CallEndpoint:
+    def target_endpoint(self) -> CallPartyReference:
         """A reference to the transfer target's end of the call that was placed to that target."""
-        return CallEndpoint(
+        return CallPartyReference(
             self.target_call_key, b"", self.target_call_callee_tag, bool(self.target_is_caller)
         )
 
@@ -254,11 +254,11 @@ class TransferState(SerializableState):
             and bool(self.transferor_is_caller)
         )
 
-    def transferor_endpoint(self, dialog_key: bytes) -> CallEndpoint:
+    def transferor_endpoint(self, dialog_key: bytes) -> CallPartyReference:
         """Return a reference to the transferor's end of the call `dialog_key`, in which it sent the
         REFER.
         """
-        return CallEndpoint(dialog_key, b"", self.callee_tag, bool(self.transferor_is_caller))
+        return CallPartyReference(dialog_key, b"", self.callee_tag, bool(self.transferor_is_caller))
 
 
 @dataclass(slots=True)
@@ -377,8 +377,8 @@ def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -
 
 def mark_party_as_departed(
     record: DialogRecord,
-    departed_end: CallEndpoint,
-    partner: CallEndpoint | None = None,
+    departed_end: CallPartyReference,
+    partner: CallPartyReference | None = None,
     partner_unique_did: bytes = b"",
     transfer_call_key: bytes = b"",
 ) -> None:

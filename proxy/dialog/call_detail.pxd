@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.ended_call cimport read_caller_account, read_time_minus_clock_adjustment
+from proxy.dialog.ended_call cimport read_caller_account, read_steady_time_ms
 from proxy.dialog.fields cimport read_extension_field_value
 from proxy.dialog.record cimport read_dialog_string, read_leg_string
 from proxy.shm.named_values cimport decode_pairs, find_pair_value

@@ -18,7 +18,7 @@ from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
 )
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.ended_call import read_caller_account, read_time_minus_clock_adjustment
+from proxy.dialog.ended_call import read_caller_account, read_steady_time_ms
 from proxy.dialog.fields import read_extension_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
@@ -156,16 +156,10 @@ def _add_time_fields_to_cdr(payload: bytes) -> int:
     _add_seconds_to_cdr(b',"start":', get_u64(p, CREATED_MS_OFFSET))
     _add_time_or_null_to_cdr(b',"answer":', answered_ms)
     _add_seconds_to_cdr(b',"end":', get_u64(p, ENDED_MS_OFFSET))
-    start = read_time_minus_clock_adjustment(
-        payload, CREATED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
-    )
-    end = read_time_minus_clock_adjustment(
-        payload, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-    )
+    start = read_steady_time_ms(payload, CREATED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD)
+    end = read_steady_time_ms(payload, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
     answer_time_ms = (
-        read_time_minus_clock_adjustment(
-            payload, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
-        )
+        read_steady_time_ms(payload, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
         if answered_ms
         else end
     )

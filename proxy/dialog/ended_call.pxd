@@ -18,7 +18,7 @@ cdef Py_ssize_t _MAX_EVENT_TEXT_BYTES, _MAX_CLOCK_STEP_MS
                duration_ms="long long", code="unsigned int")
 cpdef bytes encode_call_event(bytes key, bytes payload, unsigned int node)
 @cython.locals(step=bytes, wall_ms=Py_ssize_t, step_ms=Py_ssize_t)
-cpdef Py_ssize_t read_time_minus_clock_adjustment(
+cpdef Py_ssize_t read_steady_time_ms(
     bytes payload, int offset, bytes clock_step_field
 ) except? -1
 @cython.locals(account=bytes)

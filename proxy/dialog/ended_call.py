@@ -63,11 +63,9 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
         read_extension_field_value(payload, b"transferred_by"),
         EMPTY_BYTES if is_answered else read_extension_field_value(payload, FAILURE_DETAILS_FIELD),
     )
-    connected_ms = read_time_minus_clock_adjustment(
+    connected_ms = read_steady_time_ms(
         payload, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-    ) - read_time_minus_clock_adjustment(
-        payload, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
-    )
+    ) - read_steady_time_ms(payload, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
     duration_ms = connected_ms if is_answered and connected_ms > 0 else 0
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
     return encode_event(
@@ -89,7 +87,7 @@ def call_history_event(record: DialogRecord) -> HistoryEvent:
     return HistoryEvent.decode(encode_call_event(record.key, encode_dialog_record(record), 0))
 
 
-def read_time_minus_clock_adjustment(payload: bytes, offset: int, clock_step_field: bytes) -> int:
+def read_steady_time_ms(payload: bytes, offset: int, clock_step_field: bytes) -> int:
     """Read the wall clock time in ms at `offset` of a dialog record, and subtract how far the
     system clock had been adjusted by then. The difference of two such times is a true duration.
 

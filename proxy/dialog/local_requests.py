@@ -32,7 +32,7 @@ class DialogRouting:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestContent:
+class HeadersAndBody:
     """Extra header lines and body for a generated in-dialog request."""
 
     headers: bytes = b""
@@ -40,7 +40,7 @@ class RequestContent:
     content_type: bytes = b"application/sdp"
 
 
-_EMPTY_REQUEST_CONTENT = RequestContent()
+_EMPTY_REQUEST_CONTENT = HeadersAndBody()
 
 
 def routing_to_party(party: Leg) -> DialogRouting:
@@ -72,7 +72,7 @@ def build_in_dialog_request(
     cseq: int,
     routing: DialogRouting,
     via: bytes,
-    content: RequestContent = _EMPTY_REQUEST_CONTENT,
+    content: HeadersAndBody = _EMPTY_REQUEST_CONTENT,
 ) -> bytes:
     """Build an in-dialog request to the caller if `to_caller` is True, or else to `callee`.
 

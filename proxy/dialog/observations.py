@@ -42,7 +42,7 @@ from proxy.dialog.clock_steps import (
 )
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog, make_dialog
-from proxy.dialog.ended_call import read_time_minus_clock_adjustment
+from proxy.dialog.ended_call import read_steady_time_ms
 from proxy.dialog.fields import copy_with_extension_field
 from proxy.dialog.outcome import is_outcome_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
@@ -510,9 +510,8 @@ def _is_message_older_than(
     """Return True if an ACK, BYE or response arrived before the timestamp at `time_offset` in the
     dialog record `payload`.
     """
-    return (
-        unmatched.time_ms - unmatched.wall_clock_adjustment_ms
-        < read_time_minus_clock_adjustment(payload, time_offset, clock_step_field)
+    return unmatched.time_ms - unmatched.wall_clock_adjustment_ms < read_steady_time_ms(
+        payload, time_offset, clock_step_field
     )
 
 

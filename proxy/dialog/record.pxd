@@ -39,7 +39,7 @@ cdef bytes HEX_DIGITS, _NO_SDP
 cdef Py_ssize_t _MAX_DIALOG_ID_TEXT_BYTES
 
 cpdef bytes dialog_key(bytes call_id, bytes caller_tag)
-cpdef unsigned int packed_dialog_count_increment(int state) noexcept
+cpdef unsigned int dialog_counter_increment(int state) noexcept
 @cython.locals(
     p="const unsigned char *", size=Py_ssize_t, strings_offset=Py_ssize_t, end=Py_ssize_t,
     offset=Py_ssize_t, field=int,

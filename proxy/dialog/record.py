@@ -81,7 +81,7 @@ def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
     return _join_with_nul(call_id, caller_tag)
 
 
-def packed_dialog_count_increment(state: int) -> int:
+def dialog_counter_increment(state: int) -> int:
     """Return the value that a dialog in `state` adds to the dialog table's combined counter of
     early and active dialogs.
 

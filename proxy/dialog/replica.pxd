@@ -50,7 +50,7 @@ cpdef bint _is_same_call(bytes remote, bytes local) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *")
 cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
 @cython.locals(flags="unsigned int")
-cpdef int rank_by_cdr_write_state(bytes payload) except -1
+cpdef int cdr_write_progress(bytes payload) except -1
 @cython.locals(
     w="const unsigned char *", p="const unsigned char *", offset=Py_ssize_t, leg=Py_ssize_t
 )

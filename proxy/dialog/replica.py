@@ -46,7 +46,7 @@ from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
 )
-from proxy.dialog.ended_call import read_time_minus_clock_adjustment
+from proxy.dialog.ended_call import read_steady_time_ms
 from proxy.dialog.fields import copy_with_extension_field, read_extension_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
@@ -193,8 +193,8 @@ def _is_peer_record_newer(remote: bytes, local: bytes) -> bool:
     outcome_order = compare_outcome_certainty(remote, local)
     if outcome_order:
         return outcome_order > 0
-    remote_value = rank_by_cdr_write_state(remote)
-    local_value = rank_by_cdr_write_state(local)
+    remote_value = cdr_write_progress(remote)
+    local_value = cdr_write_progress(local)
     if remote_value != local_value:
         return remote_value > local_value
     is_other_owner = get_u16(remote, OWNER_NODE_OFFSET) != get_u16(local, OWNER_NODE_OFFSET)
@@ -249,7 +249,7 @@ def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
     )
 
 
-def rank_by_cdr_write_state(payload: bytes) -> int:
+def cdr_write_progress(payload: bytes) -> int:
     """Return 2 if a call's CDR is written, 1 if it is being written, and otherwise 0."""
     flags = get_u32(payload, FLAGS_OFFSET)
     return 2 if flags & FLAG_CDR_WRITTEN else 1 if flags & FLAG_CDR_WRITE_STARTED else 0
@@ -300,10 +300,10 @@ def _with_earlier_answer_time(
     `leg_offset` and `loser_leg_offset` are the leg's offsets in `winner` and in the discarded
     replica `loser`.
     """
-    loser_answer_ms = read_time_minus_clock_adjustment(
+    loser_answer_ms = read_steady_time_ms(
         loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
     )
-    if loser_answer_ms >= read_time_minus_clock_adjustment(
+    if loser_answer_ms >= read_steady_time_ms(
         winner, leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
     ):
         return winner

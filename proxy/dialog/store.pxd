@@ -3,7 +3,7 @@ cimport cython
 from proxy.versions.hlc cimport HybridClock
 from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.record cimport (
-    is_record_well_formed, read_dialog_string, packed_dialog_count_increment,
+    is_record_well_formed, read_dialog_string, dialog_counter_increment,
 )
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.shm.shared_cluster_state cimport SharedClusterState

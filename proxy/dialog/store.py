@@ -27,8 +27,8 @@ from proxy.dialog.layout import (
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import (
+    dialog_counter_increment,
     is_record_well_formed,
-    packed_dialog_count_increment,
     read_dialog_string,
 )
 from proxy.dialog.replica import make_dialog_tombstone
@@ -233,7 +233,7 @@ class DialogStore:
                 commit_stamp,
                 payload,
                 get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET),
-                packed_dialog_count_increment(p[STATE_OFFSET]),
+                dialog_counter_increment(p[STATE_OFFSET]),
             ):
                 return 0
         except ShmError as error:

@@ -17,7 +17,7 @@ cdef unsigned int _HASH_MULTIPLIER, _MASK32
 @cython.locals(
     p=Bytes, size=Py_ssize_t, offset=Py_ssize_t, value="unsigned int", word="unsigned int"
 )
-cpdef unsigned int shedding_hash(bytes data, unsigned int salt) except? 0
+cpdef unsigned int load_shedding_hash(bytes data, unsigned int salt) except? 0
 
 @cython.final
 cdef class LoadShedder:
@@ -36,7 +36,7 @@ cdef class LoadShedder:
     cdef double smoothed_load_by_kind[6]
     cpdef apply_settings(self, object rules)
     cpdef observe_queue_delay(self, double oldest_age_s, double queue_delay_s, double now)
-    cpdef set_age_cutoffs(self, double oldest_age_s, double queue_delay_s, long long now_ns)
+    cpdef update_stale_message_cutoffs(self, double oldest_age_s, double queue_delay_s, long long now_ns)
     cpdef classify_message_age(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
     cpdef _update_shed_fraction(self, double now)

@@ -81,7 +81,7 @@ _HASH_MULTIPLIER = HASH_MULTIPLIER
 _MASK32 = MASK32
 
 
-def shedding_hash(data: bytes, salt: int) -> int:
+def load_shedding_hash(data: bytes, salt: int) -> int:
     """Return the 32-bit hash that decides whether a request is shed under overload.
 
     The hash covers the request's first bytes, so each retransmission gets the same hash. Only its
@@ -169,7 +169,9 @@ class LoadShedder:
             or oldest_age_s > self.max_message_age_s
         )
 
-    def set_age_cutoffs(self, oldest_age_s: float, queue_delay_s: float, now_ns: int) -> None:
+    def update_stale_message_cutoffs(
+        self, oldest_age_s: float, queue_delay_s: float, now_ns: int
+    ) -> None:
         """Compute the arrival times before which queued messages count as too old to be served.
 
         The cutoffs apply to the current event loop iteration. `oldest_age_s` is the age of the
@@ -267,7 +269,7 @@ class LoadShedder:
         """Decide whether a new request is processed, rejected with 503 or silently dropped.
 
         `request_kind` is the request's class for load shedding, such as `REQUEST_KIND_NEW_INVITE`,
-        and `request_hash` is its `shedding_hash`. Return `VERDICT_ADMIT`, `VERDICT_REJECT` or
+        and `request_hash` is its `load_shedding_hash`. Return `VERDICT_ADMIT`, `VERDICT_REJECT` or
         `VERDICT_DROP`.
         """
         if request_kind <= 0 or request_kind >= _REQUEST_KIND_COUNT:

@@ -46,13 +46,13 @@ cdef class Binding:
 
 
 @cython.locals(count=Py_ssize_t, index=Py_ssize_t)
-cpdef list decode(bytes payload)
+cpdef list decode_bindings(bytes payload)
 @cython.locals(p="const unsigned char *", binding=Binding, q="unsigned int", start=Py_ssize_t,
                end=Py_ssize_t)
 cdef Binding _decode_binding(bytes payload, Py_ssize_t offset)
 @cython.locals(head=bytearray, pieces=list, size=Py_ssize_t, offset=Py_ssize_t, count=Py_ssize_t,
                binding=Binding)
-cpdef bytes encode(list bindings)
+cpdef bytes encode_bindings(list bindings)
 @cython.locals(p="unsigned char *", field=Py_ssize_t, length=Py_ssize_t, text=bytes,
                extensions=bytes)
 cdef Py_ssize_t _encode_binding(

@@ -99,12 +99,12 @@ class Binding:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Binding):
             return NotImplemented
-        return encode([self]) == encode([other])
+        return encode_bindings([self]) == encode_bindings([other])
 
     __hash__ = None  # type: ignore[assignment]
 
 
-def decode(payload: bytes) -> list[Binding]:
+def decode_bindings(payload: bytes) -> list[Binding]:
     """Decode a location record into bindings; raise `CorruptRecord` if it is malformed."""
     count = binding_count(payload)
     if count < 0:
@@ -144,7 +144,7 @@ def _decode_binding(payload: bytes, offset: int) -> Binding:
     return binding
 
 
-def encode(bindings: list[Binding]) -> bytes:
+def encode_bindings(bindings: list[Binding]) -> bytes:
     """Serialize bindings into a location record, preserving their order."""
     count = len(bindings)
     if not 0 < count <= _MAX_BINDINGS_PER_RECORD:

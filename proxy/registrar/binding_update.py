@@ -13,7 +13,7 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.push import find_push_binding, set_push_token
 from proxy.registrar.registration import ParsedRegister, contact_reg_id, validate_contact
-from proxy.registrar.tombstones import make_list_with_wildcard_binding
+from proxy.registrar.tombstones import make_wildcard_binding_list
 from proxy.sip.headers import ContactValue
 from proxy.sip.uri import Uri, parse_uri, uri_equal
 
@@ -80,7 +80,7 @@ def compute_binding_update(
         update.removed_count = len(live_bindings)
         update.bindings = []
         if registration.registrar_rules.replicated:
-            update.removals_of_unknown_contacts = make_list_with_wildcard_binding()
+            update.removals_of_unknown_contacts = make_wildcard_binding_list()
         return update
     for contact in registration.contacts:
         _apply_register_contact(update, contact, registration)

@@ -1,7 +1,7 @@
 cimport cython
 
-from proxy.registrar.binding cimport encode
-from proxy.registrar.record cimport binding_count, next_cleanup_time, amount_for_binding_count_gauge
+from proxy.registrar.binding cimport encode_bindings
+from proxy.registrar.record cimport binding_count, next_cleanup_time, binding_count_for_statistics
 from proxy.shm.table cimport SharedHashTable
 
 @cython.locals(count=Py_ssize_t)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from proxy.registrar.binding import Binding, encode
-from proxy.registrar.record import amount_for_binding_count_gauge, binding_count, next_cleanup_time
+from proxy.registrar.binding import Binding, encode_bindings
+from proxy.registrar.record import binding_count, binding_count_for_statistics, next_cleanup_time
 from proxy.shm.table import SharedHashTable
 
 
@@ -24,7 +24,7 @@ def commit_location_record(
         commit_stamp,
         record,
         next_cleanup_time(record, count),
-        amount_for_binding_count_gauge(record, count),
+        binding_count_for_statistics(record, count),
     )
 
 
@@ -35,4 +35,6 @@ def commit_bindings(
     returned when the record was read. Return False without writing if another process has changed
     the record since.
     """
-    return commit_location_record(table, aor, commit_stamp, encode(bindings) if bindings else None)
+    return commit_location_record(
+        table, aor, commit_stamp, encode_bindings(bindings) if bindings else None
+    )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.errors import CorruptRecord, LockTimeout
-from proxy.registrar.binding import Binding, decode
+from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, TOMBSTONE_FLAG
 from proxy.registrar.push import set_push_token
@@ -12,7 +12,7 @@ from proxy.registrar.tombstones import (
     binding_key,
     bindings_with_tombstones,
     make_binding_tombstones,
-    make_list_with_wildcard_binding,
+    make_wildcard_binding_list,
 )
 from proxy.shm.table import SharedHashTable
 from proxy.versions.hlc import HybridClock
@@ -136,9 +136,7 @@ class LocationEditor:
             if commit_stamp == 0 or (stored and not bindings):
                 return False
             version = self._next_version(stored, now_ms)
-            if self._commit(
-                aor, commit_stamp, stored, [], make_list_with_wildcard_binding(), version
-            ):
+            if self._commit(aor, commit_stamp, stored, [], make_wildcard_binding_list(), version):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
@@ -156,7 +154,9 @@ class LocationEditor:
         """
         now = now_ms // 1_000
         for source in merged_records:
-            max_bindings = max(max_bindings, sum(item.is_live(now) for item in decode(source)))
+            max_bindings = max(
+                max_bindings, sum(item.is_live(now) for item in decode_bindings(source))
+            )
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
@@ -183,7 +183,7 @@ class LocationEditor:
     def _read_bindings(self, aor: bytes) -> tuple[list[Binding], int]:
         payload, commit_stamp = self.table.read_with_commit_stamp(aor)
         try:
-            return ([] if payload is None else decode(payload)), commit_stamp
+            return ([] if payload is None else decode_bindings(payload)), commit_stamp
         except CorruptRecord:
             return [], commit_stamp  # a corrupt record is overwritten
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.layout import MAX_BINDING_VERSION
-from proxy.registrar.record import amount_for_binding_count_gauge, binding_count
+from proxy.registrar.record import binding_count, binding_count_for_statistics
 from proxy.registrar.replica import BindingsCodec
 from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.table import SharedHashTable
@@ -78,6 +78,6 @@ def _count_bindings(record: bytes | None) -> int:
     return (
         0
         if record is None
-        else amount_for_binding_count_gauge(record, binding_count(record))
+        else binding_count_for_statistics(record, binding_count(record))
         % COUNT_INCREMENT_PER_UNREGISTERED_AOR
     )

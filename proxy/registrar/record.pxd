@@ -47,7 +47,7 @@ cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes cont
 cpdef unsigned int next_cleanup_time(bytes payload, Py_ssize_t count) except? 0
 cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t offset) noexcept
 @cython.locals(p="const unsigned char *", increment="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
-cpdef unsigned int amount_for_binding_count_gauge(bytes payload, Py_ssize_t count) except? 0
+cpdef unsigned int binding_count_for_statistics(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(p="unsigned char *", draft=BytesBuilder)
 cpdef bytes copy_with_refreshed_binding(
     bytes payload, Py_ssize_t offset, unsigned long long version, unsigned int expires,

@@ -171,7 +171,7 @@ def _is_tombstone(payload: bytes, offset: int) -> bool:
     return get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG != 0
 
 
-def amount_for_binding_count_gauge(payload: bytes, count: int) -> int:
+def binding_count_for_statistics(payload: bytes, count: int) -> int:
     """Return the amount that a location record contributes to the table's binding count.
 
     This is normally the record's number of bindings, not counting tombstones (removal markers). The

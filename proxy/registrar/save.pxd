@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.shm.table cimport SharedHashTable
 from proxy.versions.hlc cimport HybridClock
-from proxy.registrar.binding cimport Binding, LocationErrorCounts, decode, encode
+from proxy.registrar.binding cimport Binding, LocationErrorCounts, decode_bindings, encode_bindings
 from proxy.registrar.commit cimport commit_location_record
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport lookup, read_register_source_hosts
@@ -12,7 +12,7 @@ from proxy.registrar.record cimport (
     binding_count, build_contact_header_lines, next_cleanup_time, find_contact_offset,
     highest_replication_version,
     is_binding_live,
-    copy_with_refreshed_binding, binding_text_field_equals, amount_for_binding_count_gauge,
+    copy_with_refreshed_binding, binding_text_field_equals, binding_count_for_statistics,
 )
 from proxy.registrar.registration cimport ParsedRegister, parse_register_request, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules

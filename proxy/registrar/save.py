@@ -7,7 +7,7 @@ from collections.abc import Callable
 import cython
 
 from proxy.errors import BadMessage, LockTimeout, RequestRejected, ShmError
-from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
+from proxy.registrar.binding import Binding, LocationErrorCounts, decode_bindings, encode_bindings
 from proxy.registrar.binding_update import compute_binding_update
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.edit import LocationEditor
@@ -25,8 +25,8 @@ from proxy.registrar.layout import (
 from proxy.registrar.lookup import Target, lookup, read_register_source_hosts
 from proxy.registrar.outbound import outbound_require_header
 from proxy.registrar.record import (
-    amount_for_binding_count_gauge,
     binding_count,
+    binding_count_for_statistics,
     binding_text_field_equals,
     build_contact_header_lines,
     copy_with_refreshed_binding,
@@ -226,7 +226,7 @@ class Registrar:
             registration.registrar_rules.node,
         )
         next_expiry_at = next_cleanup_time(record, count)
-        gauge_value = amount_for_binding_count_gauge(record, count)
+        gauge_value = binding_count_for_statistics(record, count)
         if not self.location_table.commit(
             registration.aor, commit_stamp, record, next_expiry_at, gauge_value
         ):
@@ -243,7 +243,7 @@ class Registrar:
         `payload` is the AoR's stored record, or None, and `count` is its number of bindings. Return
         None if another process has changed the record since it was read.
         """
-        stored = decode(payload) if count and payload is not None else []
+        stored = decode_bindings(payload) if count and payload is not None else []
         live = [binding for binding in stored if binding.is_live(registration.now_s)]
         rules = registration.registrar_rules
         # Create the tombstones first, because `compute_binding_update` modifies the bindings in
@@ -275,7 +275,7 @@ class Registrar:
                 update.removals_of_unknown_contacts, registration.now_s, rules.node
             )
             bindings = bindings_with_tombstones(bindings, stored, tombstones, version)
-        record = encode(bindings) if bindings else None
+        record = encode_bindings(bindings) if bindings else None
         on_event = self.on_binding_event if update.history_event_kind else None
         has_capacity = (
             payload is not None or self.location_table.count < self.location_table.capacity

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from proxy.errors import LockTimeout
 from proxy.registrar.record import (
-    amount_for_binding_count_gauge,
     binding_count,
+    binding_count_for_statistics,
     highest_replication_version,
 )
 from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
@@ -83,7 +83,7 @@ class TombstoneCollector:
             count = binding_count(payload)
             if (
                 count > 0
-                and amount_for_binding_count_gauge(payload, count)
+                and binding_count_for_statistics(payload, count)
                 == COUNT_INCREMENT_PER_UNREGISTERED_AOR
             ):
                 version = highest_replication_version(payload, count)

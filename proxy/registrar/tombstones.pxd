@@ -8,7 +8,7 @@ cdef Py_ssize_t _MAX_TOMBSTONES_PER_AOR
 cpdef bytes binding_key(Binding binding)
 @cython.locals(tombstone=Binding)
 cpdef Binding make_binding_tombstone(Binding binding, unsigned int now, unsigned int node)
-cpdef list make_list_with_wildcard_binding()
+cpdef list make_wildcard_binding_list()
 cpdef bint is_wildcard_tombstone(Binding binding) except -1
 @cython.locals(binding=Binding)
 cpdef list make_binding_tombstones(list bindings, unsigned int now, unsigned int node)

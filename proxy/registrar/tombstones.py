@@ -68,7 +68,7 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
     return tombstone
 
 
-def make_list_with_wildcard_binding() -> list[Binding]:
+def make_wildcard_binding_list() -> list[Binding]:
     """Return a list whose only element is a placeholder binding with the contact `*`. As in a
     REGISTER with `Contact: *`, it stands for all bindings of an AoR.
     """

@@ -97,7 +97,7 @@ class PerNodeValue:
         return isinstance(self.value, int)
 
     @property
-    def precedence_in_merge(self) -> tuple[int, int, bool, TableValue]:
+    def merge_sort_key(self) -> tuple[int, int, bool, TableValue]:
         """The sort key that selects the newer of two replicas of this value in a merge; the higher
         one wins.
         """
@@ -292,7 +292,7 @@ class ScriptTableRecord:
 
 
 def _precedence_in_merge(part: PerNodeValue) -> tuple[int, int, bool, TableValue]:
-    return part.precedence_in_merge
+    return part.merge_sort_key
 
 
 def _check_integer_range(value: int) -> int:

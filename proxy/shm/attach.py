@@ -57,7 +57,7 @@ class FileBackedHashTable(SharedHashTable):
         have no space for its first large record.
         """
         min_record_bytes = _MIN_TABLE_BYTES // max(capacity, 1)
-        geometry, size = layout.compute_table_geometry(
+        geometry, size = layout.compute_table_layout(
             capacity, max(bytes_per_record or cls.EXPECTED_BYTES_PER_RECORD, min_record_bytes)
         )
         arena = Arena.create(path, size)
@@ -109,7 +109,7 @@ def open_table(
 
     The sizes in the file header are validated first. The memory is not modified.
     """
-    geometry, size = layout.compute_table_geometry(
+    geometry, size = layout.compute_table_layout(
         header.sizes_and_offsets[0], header.sizes_and_offsets[9]
     )
     layout.raise_if_header_mismatch(
@@ -128,7 +128,7 @@ def _init_locks(table: SharedHashTable) -> int:
     return 0
 
 
-def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
+def _recover_table(table: SharedHashTable) -> layout.TableRecoveryResult:
     """Verify every record, repair the chains, and rebuild the free lists and counts."""
     linked_slots = bytearray((table.arena.size >> 5) + 1)
     damaged = bytearray(table.bucket_mask + 1)
@@ -146,7 +146,7 @@ def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
         table.remove_corrupt_records_in_stripe(stripe)
     table.recount_records()
     records = table.count
-    return layout.RecoveryResult(
+    return layout.TableRecoveryResult(
         records, dropped - adopted, freed, was_clean=False, same_boot=False
     )
 

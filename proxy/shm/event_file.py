@@ -25,7 +25,7 @@ def split_text_fields(body: bytes, offset: int, sizes: Iterable[int]) -> list[by
     return texts
 
 
-class EventFile:
+class EventRingFile:
     """Base class for a file that stores recent events in a ring buffer.
 
     Subclasses hold the history of calls and registrations, and the queue of webhook events. One

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Self
 
 from proxy.errors import ShmError
 from proxy.shm import history_codec
-from proxy.shm.event_file import EventFile, split_text_fields
+from proxy.shm.event_file import EventRingFile, split_text_fields
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
     bucket_for_search_key,
@@ -234,7 +234,7 @@ def _last_occurrence_ms(body: bytes) -> int:
     return int(at_ms + until_s * 1_000)
 
 
-class History(EventFile):
+class History(EventRingFile):
     """The file of registration and call events, searchable by participant."""
 
     def add(self, event: HistoryEvent) -> bool:

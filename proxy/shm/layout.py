@@ -107,7 +107,7 @@ class FileHeader(NamedTuple):
     times_opened: int
 
 
-class RecoveryResult(NamedTuple):
+class TableRecoveryResult(NamedTuple):
     """The result of table recovery: records kept, corrupt records dropped, slots freed."""
 
     records: int
@@ -158,7 +158,7 @@ class TableCheckReport(NamedTuple):
         }
 
 
-def compute_table_geometry(capacity: int, bytes_per_record: int) -> tuple[tuple[int, ...], int]:
+def compute_table_layout(capacity: int, bytes_per_record: int) -> tuple[tuple[int, ...], int]:
     """Compute the layout of a hash table file for `capacity` records.
 
     Return the geometry (the counts and offsets stored in the file header) and the file size, which

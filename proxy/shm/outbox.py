@@ -16,7 +16,7 @@ from itertools import islice
 from typing import Final, NamedTuple, Self
 
 from proxy.shm import layout
-from proxy.shm.event_file import EventFile
+from proxy.shm.event_file import EventRingFile
 from proxy.shm.event_ring import EventRing, bucket_for_search_key
 
 EVENT_ID_BYTES: Final = 32
@@ -36,7 +36,7 @@ class UndeliveredEvent(NamedTuple):
     text: bytes
 
 
-class EventOutbox(EventFile):
+class EventOutbox(EventRingFile):
     """A queue in a file that keeps outgoing events until their receiver has accepted them.
 
     One process appends events and another delivers them; each opens the file itself.

@@ -81,7 +81,7 @@ FILE_LAYOUT_DESCRIPTION: Final = (
 )
 
 
-class PipeTiming(NamedTuple):
+class RateLimitTiming(NamedTuple):
     """The lengths of the counting interval, the sliding window and its time slots, and the idle
     time after which a rate limit (pipe) expires. All are in milliseconds and apply to all pipes.
     """
@@ -110,7 +110,7 @@ class PipeTiming(NamedTuple):
         return self.time_slots_per_window + _TIME_SLOTS_KEPT_BEYOND_WINDOW
 
 
-class PipeFileGeometry(NamedTuple):
+class RateLimitFileLayout(NamedTuple):
     """The sizes and offsets of the parts of the shared file that holds the rate limit pipes."""
 
     capacity: int
@@ -120,7 +120,7 @@ class PipeFileGeometry(NamedTuple):
     file_bytes: int
 
 
-def compute_pipe_file_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeometry:
+def compute_rate_limit_file_layout(capacity: int, timing: RateLimitTiming) -> RateLimitFileLayout:
     """Compute the sizes and offsets in a shared memory file for `capacity` rate limit pipes."""
     slots = timing.time_slots_per_window
     if (
@@ -143,4 +143,4 @@ def compute_pipe_file_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeo
         * layout.CACHE_LINE_BYTES
     )
     entries_at = HASH_INDEX_OFFSET + 8 * tags
-    return PipeFileGeometry(capacity, tags, entries_at, stride, entries_at + capacity * stride)
+    return RateLimitFileLayout(capacity, tags, entries_at, stride, entries_at + capacity * stride)

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
-from proxy.limits.rates cimport sliding_window_count, is_in_sample_fraction
+from proxy.limits.rates cimport sliding_window_count, is_sampled
 from proxy.shm.arena cimport Arena, hash64
 
 cdef uint32_t _TAILDROP_ALGORITHM, _RED_ALGORITHM, _SLIDING_WINDOW_ALGORITHM

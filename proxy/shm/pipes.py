@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from proxy.errors import LockTimeout
 from proxy.limits import algorithms, bounds
-from proxy.limits.rates import is_in_sample_fraction, sliding_window_count
+from proxy.limits.rates import is_sampled, sliding_window_count
 from proxy.shm import layout, pipe_layout
 from proxy.shm.arena import Arena, hash64
 from proxy.shm.pipe_hash_index import RateLimitHashIndex
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 
 REQUEST_REJECTED = 0
 REQUEST_ADMITTED = 1
@@ -70,9 +70,9 @@ class RateLimitTable:
     """The shared rate limiters (pipes) of one node. Times are system-wide monotonic ms."""
 
     def __init__(
-        self, arena: Arena, capacity: int, timing_settings: PipeTiming, hash_seed: int
+        self, arena: Arena, capacity: int, timing_settings: RateLimitTiming, hash_seed: int
     ) -> None:
-        geometry = pipe_layout.compute_pipe_file_geometry(capacity, timing_settings)
+        geometry = pipe_layout.compute_rate_limit_file_layout(capacity, timing_settings)
         self.arena = arena
         self.timing_settings = timing_settings
         self.capacity = capacity
@@ -93,12 +93,12 @@ class RateLimitTable:
 
     @staticmethod
     def create(
-        path: str | None, capacity: int, timing: PipeTiming, *, seed: int = 0
+        path: str | None, capacity: int, timing: RateLimitTiming, *, seed: int = 0
     ) -> RateLimitTable:
         """Create an empty table for up to `capacity` rate limiters (pipes). It is in anonymous
         shared memory if `path` is None.
         """
-        geometry = pipe_layout.compute_pipe_file_geometry(capacity, timing)
+        geometry = pipe_layout.compute_rate_limit_file_layout(capacity, timing)
         arena = layout.allocate_shared_file(path, geometry.file_bytes)
         arena.init_lock(_LOCK_OFFSET)
         header_fields = (capacity, *map(int, timing))
@@ -120,10 +120,13 @@ class RateLimitTable:
             arena, pipe_layout.FILE_TYPE_TAG, pipe_layout.FILE_LAYOUT_DESCRIPTION
         )
         geometry = header.sizes_and_offsets
-        timing = PipeTiming(geometry[1], geometry[2], geometry[3], bool(geometry[4]), geometry[5])
+        timing = RateLimitTiming(
+            geometry[1], geometry[2], geometry[3], bool(geometry[4]), geometry[5]
+        )
         layout.raise_if_header_mismatch(
             arena,
-            pipe_layout.compute_pipe_file_geometry(geometry[0], timing).file_bytes != arena.size,
+            pipe_layout.compute_rate_limit_file_layout(geometry[0], timing).file_bytes
+            != arena.size,
         )
         return RateLimitTable(arena, geometry[0], timing, header.hash_seed)
 
@@ -242,7 +245,7 @@ class RateLimitTable:
             offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms
         )
         offered = self._sliding_window_count(offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms)
-        if offered > limit and not is_in_sample_fraction(request_number, limit, offered):
+        if offered > limit and not is_sampled(request_number, limit, offered):
             return REQUEST_REJECTED
         return self._check_taildrop(offset, limit, now_ms)
 
@@ -250,9 +253,7 @@ class RateLimitTable:
         request_number = self._increment_interval_counter(
             offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms
         )
-        return is_in_sample_fraction(
-            request_number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000
-        )
+        return is_sampled(request_number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000)
 
     def _has_fresh_load_sample(self, now_ms: int) -> bool:
         sampled_at = self.arena.u64(_LOAD_SAMPLE_TIME_OFFSET)

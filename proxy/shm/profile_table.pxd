@@ -35,7 +35,7 @@ cdef class ProfileTable:
     @cython.locals(hash32=uint32_t, stripe_offset=size_t, entry_index=int64_t, member=int64_t)
     cpdef bint remove_member(self, bytes key, bytes dialog_id, uint64_t now) except -1
     @cython.locals(hash32=uint32_t, stripe_offset=size_t, entry_index=int64_t, offset=size_t)
-    cpdef bint store_peer_count(self, bytes key, uint32_t node, uint32_t incarnation,
+    cpdef bint store_count_from_peer(self, bytes key, uint32_t node, uint32_t incarnation,
         uint32_t count,
                       uint32_t expires_at, uint64_t now) except -1
     @cython.locals(hash32=uint32_t, entry_index=int64_t, entry_offset=size_t, generation=uint32_t,

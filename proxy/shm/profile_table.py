@@ -185,7 +185,7 @@ class ProfileTable:
         finally:
             self.arena.unlock(stripe_offset)
 
-    def store_peer_count(
+    def store_count_from_peer(
         self, key: bytes, node: int, incarnation: int, count: int, expires_at: int, now: int
     ) -> bool:
         """Store the number of dialogs that the peer `node` reports for a dialog profile value.

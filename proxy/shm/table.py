@@ -94,7 +94,7 @@ class SharedHashTable(HashChains):
 
     def __init__(self, arena: Arena, geometry: tuple[int, ...], seed: int) -> None:
         super().__init__(arena, geometry, seed)
-        self.crash_recovery_result: layout.RecoveryResult | None = None
+        self.crash_recovery_result: layout.TableRecoveryResult | None = None
         self.leaked_slot_scan_cursor = 0
         # commit stamp of the record written by the last commit
         self.stamp_of_last_written_record = 0

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class StreamLimits:
+class ConnectionLimits:
     """The connection limits and timeouts from the [streams] settings."""
 
     max_connections: int
@@ -29,7 +29,7 @@ class ConnectionAdmission:
     configured limits.
     """
 
-    def __init__(self, limits: StreamLimits) -> None:
+    def __init__(self, limits: ConnectionLimits) -> None:
         self.limits = limits
         self.open_connection_count = 0
         self.pending_handshake_count = 0

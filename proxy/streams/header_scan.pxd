@@ -23,7 +23,7 @@ cdef bytes _ZERO_CONTENT_LENGTH_LINE
 
 
 @cython.final
-cdef class HeaderScan:
+cdef class HeaderScanner:
     cdef bytes data
     cdef readonly int branch_start
     cdef readonly int branch_end
@@ -42,12 +42,12 @@ cdef class HeaderScan:
     cdef int _find_branch(self, Bytes data, int position, int end) noexcept
 
 
-cdef HeaderScan _cached_header_scan
+cdef HeaderScanner _cached_header_scan
 
 cpdef int message_size(bytes data, int start, int end) except? -1
 cpdef cache_last_scan(bytes message, int start)
-cpdef HeaderScan scan_headers(bytes message)
-cpdef HeaderScan scan_branch_and_method(bytes message, bint with_method)
+cpdef HeaderScanner scan_headers(bytes message)
+cpdef HeaderScanner scan_branch_and_method(bytes message, bint with_method)
 @cython.locals(p=Bytes, end=int, offset=int, i=int, first_letter=int)
 cpdef bytes ensure_content_length(bytes message)
 @cython.locals(p=Bytes)

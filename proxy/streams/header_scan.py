@@ -44,7 +44,7 @@ _FIVE_BYTE_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
 _SIX_BYTE_MASK = 0xFFFFFFFFFFFF
 
 
-class HeaderScan:
+class HeaderScanner:
     """The result of a quick header scan of a SIP message: its Call-ID hash, Via branch and method.
 
     `branch_start` is the offset of the topmost Via's branch (0: none). `ack_or_cancel_marker` is
@@ -183,13 +183,13 @@ class HeaderScan:
         return 0
 
 
-_cached_header_scan = HeaderScan()
+_cached_header_scan = HeaderScanner()
 
 
 def message_size(data: bytes, start: int, end: int) -> int:
     """Return the size of the SIP message at offset `start`, or 0 if its headers are incomplete.
 
-    An unusable Content-Length gives one of the error codes of `HeaderScan.scan_message`.
+    An unusable Content-Length gives one of the error codes of `HeaderScanner.scan_message`.
     """
     return _cached_header_scan.scan_message(data, start, end)
 
@@ -206,7 +206,7 @@ def cache_last_scan(message: bytes, start: int) -> None:
         _cached_header_scan.branch_end -= start
 
 
-def scan_headers(message: bytes) -> HeaderScan:
+def scan_headers(message: bytes) -> HeaderScanner:
     """Quickly scan the headers of a complete SIP message for its Call-ID hash, Via branch and
     method. The returned object is reused, so it is valid only until the next scan.
     """
@@ -215,7 +215,7 @@ def scan_headers(message: bytes) -> HeaderScan:
     return _cached_header_scan
 
 
-def scan_branch_and_method(message: bytes, with_method: bool) -> HeaderScan:
+def scan_branch_and_method(message: bytes, with_method: bool) -> HeaderScanner:
     """Find only the top Via branch and the method of a message, for transaction matching.
 
     The method of a response is in its CSeq header and is read only if `with_method` is True. The

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.sip.grammar cimport Bytes, ranges_equal, word_at
-from proxy.streams.header_scan cimport HeaderScan
+from proxy.streams.header_scan cimport HeaderScanner
 from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
 cdef double _FIRST_RETRANSMIT_INTERVAL_S, _MAX_RETRANSMIT_INTERVAL_S, _RETRANSMIT_TIMEOUT_S
@@ -10,24 +10,24 @@ cdef unsigned long long _BUCKET_INDEX_MASK, _HASH_MULTIPLIER, _MASK64, _BRANCH_H
 
 
 @cython.final
-cdef class PendingStreamRequest(TimerOwner):
-    cdef StreamRetransmitter retransmitter
+cdef class RequestAwaitingWorker(TimerOwner):
+    cdef RetransmitterToWorkers retransmitter
     cdef object connection
     cdef bytes data
     cdef int via_branch_offset
     cdef int via_branch_length
     cdef int ack_or_cancel_marker
     cdef unsigned long long via_branch_hash
-    cdef PendingStreamRequest next_in_bucket
+    cdef RequestAwaitingWorker next_in_bucket
     cdef double retransmit_interval_s
     cdef double total_wait_s
-    cdef init_request(self, StreamRetransmitter retransmitter, object connection,
-        HeaderScan header_scan, bytes data,
+    cdef init_request(self, RetransmitterToWorkers retransmitter, object connection,
+        HeaderScanner header_scan, bytes data,
                unsigned long long branch_hash)
 
 
 @cython.final
-cdef class StreamRetransmitter:
+cdef class RetransmitterToWorkers:
     cdef readonly Timers timers
     cdef readonly double first_retransmit_interval_s
     cdef TimerQueue first_retransmit_timer_queue
@@ -39,20 +39,20 @@ cdef class StreamRetransmitter:
     cdef readonly Py_ssize_t pending_cancel_count
     cdef readonly Py_ssize_t pending_bytes
     cdef readonly unsigned long long retransmission_count
-    @cython.locals(branch_hash="unsigned long long", request=PendingStreamRequest)
-    cpdef track_request(self, object connection, HeaderScan header_scan, bytes data, double now)
-    @cython.locals(request=PendingStreamRequest)
-    cpdef on_response(self, object connection, HeaderScan header_scan, bytes data)
-    @cython.locals(size=int, request=PendingStreamRequest)
-    cdef PendingStreamRequest _find_request(
-        self, HeaderScan header_scan, bytes data, unsigned long long branch_hash
+    @cython.locals(branch_hash="unsigned long long", request=RequestAwaitingWorker)
+    cpdef track_request(self, object connection, HeaderScanner header_scan, bytes data, double now)
+    @cython.locals(request=RequestAwaitingWorker)
+    cpdef on_response(self, object connection, HeaderScanner header_scan, bytes data)
+    @cython.locals(size=int, request=RequestAwaitingWorker)
+    cdef RequestAwaitingWorker _find_request(
+        self, HeaderScanner header_scan, bytes data, unsigned long long branch_hash
     )
-    @cython.locals(bucket_index=Py_ssize_t, previous=PendingStreamRequest)
-    cdef stop_tracking_request(self, PendingStreamRequest request)
-    cdef retransmit(self, PendingStreamRequest request, double now)
-    @cython.locals(request=PendingStreamRequest)
+    @cython.locals(bucket_index=Py_ssize_t, previous=RequestAwaitingWorker)
+    cdef stop_tracking_request(self, RequestAwaitingWorker request)
+    cdef retransmit(self, RequestAwaitingWorker request, double now)
+    @cython.locals(request=RequestAwaitingWorker)
     cpdef bint has_pending_request(self, object connection) except *
-    @cython.locals(requests=list, request=PendingStreamRequest, next_request=PendingStreamRequest)
+    @cython.locals(requests=list, request=RequestAwaitingWorker, next_request=RequestAwaitingWorker)
     cpdef list drop_connection(self, object connection)
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import cython
 
-from proxy.streams.header_scan import HeaderScan
+from proxy.streams.header_scan import HeaderScanner
 from proxy.transaction.timers import TimerOwner, Timers
 
 if not cython.compiled:
@@ -21,7 +21,7 @@ if not cython.compiled:
 _FIRST_RETRANSMIT_INTERVAL_S: Final = 0.5
 _MAX_RETRANSMIT_INTERVAL_S: Final = 4.0
 RETRANSMIT_TIMEOUT_S: Final = 32.0  # 64*T1: the sender has timed out by then
-CANCEL_METHOD_FIRST_BYTE: Final = ord("C")  # the `HeaderScan.ack_or_cancel_marker` of a CANCEL
+CANCEL_METHOD_FIRST_BYTE: Final = ord("C")  # the `HeaderScanner.ack_or_cancel_marker` of a CANCEL
 _HASH_BUCKET_COUNT: Final = 4_096
 _MAX_REUSABLE_REQUEST_OBJECTS: Final = 65_536
 _RETRANSMIT_TIMEOUT_S = RETRANSMIT_TIMEOUT_S
@@ -34,20 +34,20 @@ _BRANCH_HASH_SEED = hash(b"branches") & _MASK64
 
 @cython.no_gc
 @cython.cclass
-class PendingStreamRequest(TimerOwner):
+class RequestAwaitingWorker(TimerOwner):
     """A request received over TCP, TLS or WebSocket that has not had a response yet.
 
     It is kept so that it can be passed to a worker again. `connection` is the connection that it
     arrived on, and `next_in_bucket` is the next entry in its hash chain.
     """
 
-    next_in_bucket: PendingStreamRequest | None
+    next_in_bucket: RequestAwaitingWorker | None
 
     def init_request(
         self,
-        retransmitter: StreamRetransmitter,
+        retransmitter: RetransmitterToWorkers,
         connection: Any,
-        header_scan: HeaderScan,
+        header_scan: HeaderScanner,
         data: bytes,
         branch_hash: int,
     ) -> None:
@@ -69,7 +69,7 @@ class PendingStreamRequest(TimerOwner):
         self.retransmitter.retransmit(self, now)
 
 
-class StreamRetransmitter:
+class RetransmitterToWorkers:
     """Retransmitter that repeats TCP, TLS and WebSocket requests until a worker responds.
 
     Phones do not retransmit over these transports, so a request would otherwise be lost if its
@@ -93,15 +93,15 @@ class StreamRetransmitter:
         self.max_pending_bytes = max_pending_bytes
         self.resend_callback = resend_callback
         # hash chains, keyed by branch
-        self.hash_buckets: list[PendingStreamRequest | None] = [None] * _HASH_BUCKET_COUNT
-        self.request_object_pool: list[PendingStreamRequest] = []
+        self.hash_buckets: list[RequestAwaitingWorker | None] = [None] * _HASH_BUCKET_COUNT
+        self.request_object_pool: list[RequestAwaitingWorker] = []
         self.pending_count = 0
         self.pending_cancel_count = 0  # while there are none, the branch alone identifies a request
         self.pending_bytes = 0
         self.retransmission_count = 0
 
     def track_request(
-        self, connection: Any, header_scan: HeaderScan, data: bytes, now: float
+        self, connection: Any, header_scan: HeaderScanner, data: bytes, now: float
     ) -> None:
         """Keep a request from a stream connection so that it can be passed to a worker again.
 
@@ -118,7 +118,7 @@ class StreamRetransmitter:
         request = (
             self.request_object_pool.pop()
             if self.request_object_pool
-            else PendingStreamRequest.__new__(PendingStreamRequest)
+            else RequestAwaitingWorker.__new__(RequestAwaitingWorker)
         )
         request.init_request(self, connection, header_scan, data, branch_hash)
         request.next_in_bucket = self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK]
@@ -128,7 +128,7 @@ class StreamRetransmitter:
         self.pending_bytes += len(data)
         self.first_retransmit_timer_queue.start(now + self.first_retransmit_interval_s, request, 0)
 
-    def on_response(self, connection: Any, header_scan: HeaderScan, data: bytes) -> None:
+    def on_response(self, connection: Any, header_scan: HeaderScanner, data: bytes) -> None:
         """Stop retransmitting the request that this response matches."""
         request = self._find_request(
             header_scan, data, _hash_branch(data, header_scan.branch_start, header_scan.branch_end)
@@ -137,8 +137,8 @@ class StreamRetransmitter:
             self.stop_tracking_request(request)
 
     def _find_request(
-        self, header_scan: HeaderScan, data: bytes, branch_hash: int
-    ) -> PendingStreamRequest | None:
+        self, header_scan: HeaderScanner, data: bytes, branch_hash: int
+    ) -> RequestAwaitingWorker | None:
         """Return the pending request that has the scanned message's Via branch and method, or None.
 
         The method must be compared because a CANCEL has the same branch as its INVITE.
@@ -161,7 +161,7 @@ class StreamRetransmitter:
             request = request.next_in_bucket
         return None
 
-    def stop_tracking_request(self, request: PendingStreamRequest) -> None:
+    def stop_tracking_request(self, request: RequestAwaitingWorker) -> None:
         """Remove a request that has had a response or has been abandoned."""
         bucket_index = request.via_branch_hash & _BUCKET_INDEX_MASK
         previous = self.hash_buckets[bucket_index]
@@ -178,7 +178,7 @@ class StreamRetransmitter:
         request.data = b""
         request.connection = request.next_in_bucket = None
 
-    def retransmit(self, request: PendingStreamRequest, now: float) -> None:
+    def retransmit(self, request: RequestAwaitingWorker, now: float) -> None:
         """Pass a request to a worker again when its retransmission timer fires.
 
         If the request has had a response, has timed out or has lost its connection, its object is

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from proxy.dialog.decoded import Leg
 from proxy.dialog.local_requests import MAX_FORWARDS, DialogRouting, routing_to_party
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.subscriptions.subscriptions import (
     DIALOG_PACKAGE,
@@ -38,7 +38,7 @@ class Notification(NamedTuple):
         """Serialize the notification for the worker that will send the NOTIFY."""
         fields = (
             self.aor,
-            encode([self.watcher]),
+            encode_bindings([self.watcher]),
             b"%d" % self.cseq,
             b"%d" % self.expires_s,
             self.body,
@@ -47,9 +47,9 @@ class Notification(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Notification:
-        """Parse a notification serialized by `encode`."""
+        """Parse a notification serialized by `encode_bindings`."""
         aor, watcher, number, remaining_s, body = [value for _, value in decode_pairs(data)]
-        return cls(aor, decode(watcher)[0], int(number), int(remaining_s), body)
+        return cls(aor, decode_bindings(watcher)[0], int(number), int(remaining_s), body)
 
     def routing_to_watcher(self, real_address: bytes) -> DialogRouting:
         """Return the Request-URI, Route, next hop and socket for sending this NOTIFY.

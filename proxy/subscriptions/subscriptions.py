@@ -20,7 +20,7 @@ from typing import Final
 
 from proxy.errors import CorruptRecord, LockTimeout
 from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_TABLE_RECORD, MAX_BLF_WATCHERS_PER_USER
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
 from proxy.registrar.record import binding_count, count_live_bindings
@@ -79,7 +79,7 @@ def decode_watchers(payload: bytes | None) -> list[Binding]:
     subscriptions if the record is corrupt.
     """
     try:
-        return [] if payload is None else decode(payload)
+        return [] if payload is None else decode_bindings(payload)
     except CorruptRecord:
         return []
 
@@ -185,7 +185,7 @@ class Subscriptions:
         stamp, or None if the user has too many watchers.
         """
         record_slot, watcher_count = None, 0
-        size = MAX_SUBSCRIPTION_RECORD_BYTES - len(encode([watcher]))
+        size = MAX_SUBSCRIPTION_RECORD_BYTES - len(encode_bindings([watcher]))
         for key in subscription_keys(aor):
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
             if _has_subscription(payload, watcher.instance):

@@ -8,7 +8,7 @@ from struct import Struct
 from typing import Final, NamedTuple, Self
 
 from proxy.errors import BadMessage, ShmError
-from proxy.shm.event_file import EventFile, split_text_fields
+from proxy.shm.event_file import EventRingFile, split_text_fields
 from proxy.shm.event_ring import bucket_for_search_key, normalize_search_key
 from proxy.sip.message import Message, parse
 
@@ -48,7 +48,7 @@ class TracedMessage(NamedTuple):
         return cls(at_us, *split_text_fields(body, _MESSAGE_RECORD_HEADER_STRUCT.size, sizes))
 
 
-class TracedMessageStore(EventFile):
+class TracedMessageStore(EventRingFile):
     """The file of traced messages, written by the tracer and read by the status page."""
 
     def store(self, message: TracedMessage) -> None:

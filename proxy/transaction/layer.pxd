@@ -111,7 +111,7 @@ cdef class TransactionLayer:
     cdef _send_ack(self, Transaction client, Message response)
     @cython.locals(acks=list, later_invites=set, index=Py_ssize_t, datagram=bytes, address=Address,
                    client=Transaction)
-    cpdef list pop_postponable_acks(self)
+    cpdef list pop_failure_acks_to_send_last(self)
     @cython.locals(user=TransactionUser)
     cdef _report_slow_response(self, Transaction client, double now)
     cdef _pass_to_transaction_user(self, Transaction transaction, Message message, double now)

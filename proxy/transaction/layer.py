@@ -26,9 +26,9 @@ from proxy.transaction.matching import (
 )
 from proxy.transaction.states import (
     INITIAL_TRANSITIONS,
-    Stimulus,
     TransactionAction,
-    TransactionMachine,
+    TransactionEvent,
+    TransactionKind,
     TransactionMatchResult,
     TransactionState,
     TransactionStatisticIndex,
@@ -45,19 +45,19 @@ RESPONSE_AFTER_FINAL = int(TransactionMatchResult.RESPONSE_AFTER_FINAL)
 _STATE_COMPLETED = int(TransactionState.COMPLETED)
 _STATE_ACCEPTED = int(TransactionState.ACCEPTED)
 _STATE_TERMINATED = int(TransactionState.TERMINATED)
-REQUEST_RECEIVED_AGAIN = int(Stimulus.REQUEST_RECEIVED_AGAIN)
-ACK_RECEIVED = int(Stimulus.ACK_RECEIVED)
-TU_SENDS_1XX = int(Stimulus.TU_SENDS_1XX)
-TU_SENDS_2XX = int(Stimulus.TU_SENDS_2XX)
-TU_SENDS_300_699 = int(Stimulus.TU_SENDS_300_699)
-RECEIVED_1XX = int(Stimulus.RECEIVED_1XX)
-RECEIVED_2XX = int(Stimulus.RECEIVED_2XX)
-RECEIVED_300_699 = int(Stimulus.RECEIVED_300_699)
-TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
-RETRANSMIT_TIMER_FIRED = int(Stimulus.RETRANSMIT_TIMER_FIRED)
-TIMEOUT_TIMER_FIRED = int(Stimulus.TIMEOUT_TIMER_FIRED)
-CLEANUP_TIMER_FIRED = int(Stimulus.CLEANUP_TIMER_FIRED)
-_STIMULUS_COUNT = len(Stimulus)
+REQUEST_RECEIVED_AGAIN = int(TransactionEvent.REQUEST_RECEIVED_AGAIN)
+ACK_RECEIVED = int(TransactionEvent.ACK_RECEIVED)
+TU_SENDS_1XX = int(TransactionEvent.TU_SENDS_1XX)
+TU_SENDS_2XX = int(TransactionEvent.TU_SENDS_2XX)
+TU_SENDS_300_699 = int(TransactionEvent.TU_SENDS_300_699)
+RECEIVED_1XX = int(TransactionEvent.RECEIVED_1XX)
+RECEIVED_2XX = int(TransactionEvent.RECEIVED_2XX)
+RECEIVED_300_699 = int(TransactionEvent.RECEIVED_300_699)
+TRANSPORT_ERROR = int(TransactionEvent.TRANSPORT_ERROR)
+RETRANSMIT_TIMER_FIRED = int(TransactionEvent.RETRANSMIT_TIMER_FIRED)
+TIMEOUT_TIMER_FIRED = int(TransactionEvent.TIMEOUT_TIMER_FIRED)
+CLEANUP_TIMER_FIRED = int(TransactionEvent.CLEANUP_TIMER_FIRED)
+_STIMULUS_COUNT = len(TransactionEvent)
 _STATE_COUNT = len(TransactionState)
 _STIMULUS_IGNORED = -1  # next-state value for an ignored stimulus
 _NO_ACTION = -1  # marks an unused action slot
@@ -74,10 +74,10 @@ START_TIMEOUT_TIMER = int(TransactionAction.START_TIMEOUT_TIMER)
 START_CLEANUP_TIMER = int(TransactionAction.START_CLEANUP_TIMER)
 START_CLEANUP_TIMER_T4 = int(TransactionAction.START_CLEANUP_TIMER_T4)
 
-CLIENT_INVITE = int(TransactionMachine.CLIENT_INVITE)
-CLIENT_NON_INVITE = int(TransactionMachine.CLIENT_NON_INVITE)
-SERVER_INVITE = int(TransactionMachine.SERVER_INVITE)
-SERVER_NON_INVITE = int(TransactionMachine.SERVER_NON_INVITE)
+CLIENT_INVITE = int(TransactionKind.CLIENT_INVITE)
+CLIENT_NON_INVITE = int(TransactionKind.CLIENT_NON_INVITE)
+SERVER_INVITE = int(TransactionKind.SERVER_INVITE)
+SERVER_NON_INVITE = int(TransactionKind.SERVER_NON_INVITE)
 _MAX_ACTIONS_PER_TRANSITION = 3
 if not cython.compiled:
     NEXT_STATE, ACTIONS = (
@@ -85,7 +85,7 @@ if not cython.compiled:
         [0] * (4 * _STATE_COUNT * _STIMULUS_COUNT * _MAX_ACTIONS_PER_TRANSITION),
     )
 for row, entry in enumerate(
-    step for machine in TransactionMachine for step in flatten_transition_table(machine)
+    step for machine in TransactionKind for step in flatten_transition_table(machine)
 ):
     NEXT_STATE[row] = _STIMULUS_IGNORED if entry is None else entry[0]
     for column in range(_MAX_ACTIONS_PER_TRANSITION):
@@ -94,11 +94,10 @@ for row, entry in enumerate(
             done[column] if column < len(done) else _NO_ACTION
         )
 _INITIAL_STATE_BY_TRANSACTION_TYPE = tuple(
-    int(INITIAL_TRANSITIONS[machine][0]) for machine in TransactionMachine
+    int(INITIAL_TRANSITIONS[machine][0]) for machine in TransactionKind
 )
 _INITIAL_ACTIONS_BY_TRANSACTION_TYPE = tuple(
-    tuple(int(action) for action in INITIAL_TRANSITIONS[machine][1])
-    for machine in TransactionMachine
+    tuple(int(action) for action in INITIAL_TRANSITIONS[machine][1]) for machine in TransactionKind
 )
 _STAT_FINAL_RESPONSES_BY_CLASS = int(TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS)
 _STAT_FIRST_REQUEST_RETRANSMISSIONS = int(TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS)
@@ -558,7 +557,7 @@ class TransactionLayer:
         self._queue_datagram(client)
         self.has_queued_failure_ack = True
 
-    def pop_postponable_acks(self) -> list[QueuedOutgoingDatagram]:
+    def pop_failure_acks_to_send_last(self) -> list[QueuedOutgoingDatagram]:
         """Remove from `outbox` the ACKs for failure responses that can be sent after everything
         else, and return them.
 

@@ -31,7 +31,7 @@ class TransactionState(IntEnum):
     TERMINATED = 6
 
 
-class Stimulus(IntEnum):
+class TransactionEvent(IntEnum):
     """An input to a transaction: a message, a response from the transaction user, or a timer."""
 
     REQUEST_RECEIVED_AGAIN = 0  # a retransmitted request (server)
@@ -87,7 +87,7 @@ class TransactionStatisticIndex(IntEnum):
     CLIENT_TIMEOUTS = 12  # client transaction ended by timer B or F
 
 
-class TransactionMachine(IntEnum):
+class TransactionKind(IntEnum):
     """The four kinds of transaction state machine in RFC 3261 §17."""
 
     CLIENT_INVITE = 0
@@ -97,11 +97,11 @@ class TransactionMachine(IntEnum):
 
 
 TransitionsByStimulus = dict[
-    Stimulus, tuple[TransactionState, tuple[TransactionAction, ...]] | None
+    TransactionEvent, tuple[TransactionState, tuple[TransactionAction, ...]] | None
 ]
 NO_TRANSITION = None
 
-_State, _Stimulus, _Action = TransactionState, Stimulus, TransactionAction
+_State, _Stimulus, _Action = TransactionState, TransactionEvent, TransactionAction
 
 # RFC 3261 figure 5, RFC 6026 §7.2 (ACCEPTED, timer M)
 _CLIENT_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = {
@@ -316,38 +316,38 @@ _SERVER_NON_INVITE_TRANSITIONS: dict[TransactionState, TransitionsByStimulus] = 
     },
 }
 
-TRANSITION_TABLES: dict[TransactionMachine, dict[TransactionState, TransitionsByStimulus]] = {
-    TransactionMachine.CLIENT_INVITE: _CLIENT_INVITE_TRANSITIONS,
-    TransactionMachine.CLIENT_NON_INVITE: _CLIENT_NON_INVITE_TRANSITIONS,
-    TransactionMachine.SERVER_INVITE: _SERVER_INVITE_TRANSITIONS,
-    TransactionMachine.SERVER_NON_INVITE: _SERVER_NON_INVITE_TRANSITIONS,
+TRANSITION_TABLES: dict[TransactionKind, dict[TransactionState, TransitionsByStimulus]] = {
+    TransactionKind.CLIENT_INVITE: _CLIENT_INVITE_TRANSITIONS,
+    TransactionKind.CLIENT_NON_INVITE: _CLIENT_NON_INVITE_TRANSITIONS,
+    TransactionKind.SERVER_INVITE: _SERVER_INVITE_TRANSITIONS,
+    TransactionKind.SERVER_NON_INVITE: _SERVER_NON_INVITE_TRANSITIONS,
 }
 # The initial state and actions. A server transaction waits for its user's response.
 INITIAL_TRANSITIONS: dict[
-    TransactionMachine, tuple[TransactionState, tuple[TransactionAction, ...]]
+    TransactionKind, tuple[TransactionState, tuple[TransactionAction, ...]]
 ] = {
-    TransactionMachine.CLIENT_INVITE: (
+    TransactionKind.CLIENT_INVITE: (
         _State.CALLING,
         (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER, _Action.START_TIMEOUT_TIMER),
     ),
-    TransactionMachine.CLIENT_NON_INVITE: (
+    TransactionKind.CLIENT_NON_INVITE: (
         _State.TRYING,
         (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_TIMER, _Action.START_TIMEOUT_TIMER),
     ),
-    TransactionMachine.SERVER_INVITE: (_State.PROCEEDING, ()),
-    TransactionMachine.SERVER_NON_INVITE: (_State.TRYING, ()),
+    TransactionKind.SERVER_INVITE: (_State.PROCEEDING, ()),
+    TransactionKind.SERVER_NON_INVITE: (_State.TRYING, ()),
 }
 
 
 def flatten_transition_table(
-    machine: TransactionMachine,
+    machine: TransactionKind,
 ) -> tuple[tuple[int, tuple[int, ...]] | None, ...]:
-    """Flatten a state machine's table, indexed by state * len(Stimulus) + stimulus."""
+    """Flatten a state machine's table, indexed by state * len(TransactionEvent) + stimulus."""
     table = TRANSITION_TABLES[machine]
     flat: list[tuple[int, tuple[int, ...]] | None] = []
     for state in TransactionState:
         row = table.get(state, {})
-        for stimulus in Stimulus:
+        for stimulus in TransactionEvent:
             entry = row.get(stimulus)
             flat.append(entry and (int(entry[0]), tuple(int(action) for action in entry[1])))
     return tuple(flat)

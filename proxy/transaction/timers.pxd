@@ -16,7 +16,7 @@ cdef class TimerOwner:
     cpdef on_timer(self, int timer, double now)
 
 @cython.final
-cdef class TimerStorageBlock:
+cdef class TimerQueueChunk:
     cdef list timer_owners
     cdef int first_pending_index, next_free_index
     cdef double deadlines[128]
@@ -25,13 +25,13 @@ cdef class TimerStorageBlock:
 @cython.final
 cdef class TimerQueue:
     cdef double duration, first_deadline, last_fired_at, batching_delay_s
-    cdef TimerStorageBlock oldest_block, newest_block
+    cdef TimerQueueChunk oldest_block, newest_block
     cdef object blocks_after_oldest
-    @cython.locals(block=TimerStorageBlock)
+    @cython.locals(block=TimerQueueChunk)
     cdef int start(self, double deadline, TimerOwner owner, int timer) except -1
-    @cython.locals(fired=int, block=TimerStorageBlock, index=int, owner=TimerOwner, timer=int)
+    @cython.locals(fired=int, block=TimerQueueChunk, index=int, owner=TimerOwner, timer=int)
     cdef int fire_due(self, double now) except -1
-    @cython.locals(block=TimerStorageBlock)
+    @cython.locals(block=TimerQueueChunk)
     cdef _remove_first(self)
 
 @cython.final

@@ -43,7 +43,7 @@ class TimerOwner:
         """Handle the expiry of the timer with ID `timer`."""
 
 
-class TimerStorageBlock:
+class TimerQueueChunk:
     """Storage for consecutive timers of one queue, so that starting a timer allocates nothing."""
 
     def __init__(self) -> None:
@@ -59,8 +59,8 @@ class TimerQueue:
 
     def __init__(self, duration: float) -> None:
         self.duration = duration
-        self.oldest_block = self.newest_block = TimerStorageBlock()
-        self.blocks_after_oldest: deque[TimerStorageBlock] = deque()
+        self.oldest_block = self.newest_block = TimerQueueChunk()
+        self.blocks_after_oldest: deque[TimerQueueChunk] = deque()
         self.first_deadline = NO_DEADLINE
         self.batching_delay_s = min(
             duration * _TIMER_BATCHING_DELAY_FRACTION, _MAX_BATCHING_DELAY_S
@@ -71,7 +71,7 @@ class TimerQueue:
         """Schedule `owner.on_timer(timer, now)` for `deadline`."""
         block = self.newest_block
         if block.next_free_index == _TIMERS_PER_BLOCK:
-            block = TimerStorageBlock()
+            block = TimerQueueChunk()
             self.blocks_after_oldest.append(block)
             self.newest_block = block
         block.timer_owners[block.next_free_index] = owner

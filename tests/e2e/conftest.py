@@ -16,7 +16,7 @@ import pytest
 
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
 from loadtests.nodes.warm_start import shared_fork_server
-from loadtests.phones.party import Party, SharedUdpTransport
+from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from tests.e2e.baresip_runner import Baresip
 from tests.e2e.sipp_runner import Sipp
@@ -108,14 +108,14 @@ def phone(server: Server) -> Iterator[Callable[..., Phone]]:
 
 
 @pytest.fixture
-def party(sipherd: Sipherd) -> Iterator[Callable[[str], Party]]:
+def party(sipherd: Sipherd) -> Iterator[Callable[[str], AutoReplyUserAgent]]:
     """A factory of phones that respond automatically."""
     with ExitStack() as stack:
 
-        def make(user: str) -> Party:
+        def make(user: str) -> AutoReplyUserAgent:
             switch = SharedUdpTransport((sipherd.host, sipherd.port))
             stack.callback(switch.close)
-            return Party(user, switch)
+            return AutoReplyUserAgent(user, switch)
 
         yield make
 

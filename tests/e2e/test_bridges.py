@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from loadtests.nodes.servers import ServerFailed, Sipherd, wait_until
-from loadtests.phones.party import Party
+from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
 from tests.e2e.conftest import run_server
@@ -23,10 +23,10 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
 
 
 @pytest.fixture
-def phones(party) -> Callable[[str], list[Party]]:
+def phones(party) -> Callable[[str], list[AutoReplyUserAgent]]:
     """A factory of three registered phones."""
 
-    def make(mark: str) -> list[Party]:
+    def make(mark: str) -> list[AutoReplyUserAgent]:
         parties = [party(name + mark) for name in ("ann", "bob", "c")]
         for phone in parties:
             phone.register()
@@ -36,10 +36,10 @@ def phones(party) -> Callable[[str], list[Party]]:
 
 
 @pytest.fixture
-def phones_in_call(phones) -> Callable[[str], tuple[list[Party], Dialog]]:
+def phones_in_call(phones) -> Callable[[str], tuple[list[AutoReplyUserAgent], Dialog]]:
     """A factory of three registered phones, with a call from the first to the second."""
 
-    def make(mark: str) -> tuple[list[Party], Dialog]:
+    def make(mark: str) -> tuple[list[AutoReplyUserAgent], Dialog]:
         parties = phones(mark)
         return parties, parties[0].establish_call_with_party(parties[1])[0]
 
@@ -54,7 +54,7 @@ def end(server: Sipherd, call: str) -> None:
     assert server.ctl("b2b_terminate_call", key=call) == "OK"
 
 
-def session(server: Sipherd, party: Party) -> dict:
+def session(server: Sipherd, party: AutoReplyUserAgent) -> dict:
     """Return the b2b_list entry of the session that includes a party."""
     sessions = server.ctl("b2b_list")["Tuples"]
     return next(entry for entry in sessions if party.user in str(entry["BRIDGE_ENTITIES"]))
@@ -125,7 +125,7 @@ def test_invalid_bridge_parameters_are_rejected(sipherd, phones_in_call):
             end(sipherd, name)
 
 
-def connect(server: Sipherd, first: Party, second: Party) -> None:
+def connect(server: Sipherd, first: AutoReplyUserAgent, second: AutoReplyUserAgent) -> None:
     entities = [f"{party.user},sip:{party.user}@example.com" for party in (first, second)]
     params = {"scenario_id": "desk", "entity1": entities[0], "entity2": entities[1] + ",Ann"}
     assert server.ctl("b2b_trigger_scenario", **params, context=["ticket=17"]) == "OK"

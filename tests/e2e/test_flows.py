@@ -7,7 +7,7 @@ import struct
 from collections.abc import Callable
 
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, WAIT_TIMEOUT_S, Phone, establish_call, hang_up
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 
 MakePhone = Callable[..., Phone]
 
@@ -175,7 +175,9 @@ def ping_and_collect_non_sip(phone: Phone) -> list[bytes]:
     while (data := phone.receive_raw(WAIT_TIMEOUT_S)) is not None and not data.startswith(b"SIP/"):
         datagrams.append(data)
     assert data is not None
-    assert (Packet(data).status, Packet(data).method) == (200, "OPTIONS"), data
+    assert (ReceivedSipMessage(data).status, ReceivedSipMessage(data).method) == (200, "OPTIONS"), (
+        data
+    )
     return datagrams
 
 

@@ -10,7 +10,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from tests.e2e.conftest import run_server
 
 pytestmark = pytest.mark.ours
@@ -26,11 +26,11 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
     yield from run_server(directory, stream_listen_addresses=streams, settings=settings)
 
 
-def first_bytes(listener: socket.socket) -> Packet:
+def first_bytes(listener: socket.socket) -> ReceivedSipMessage:
     listener.settimeout(20)
     connection, _ = listener.accept()
     with connection:
-        return Packet(connection.recv(65_535))
+        return ReceivedSipMessage(connection.recv(65_535))
 
 
 def test_large_request_is_sent_over_tcp(server):

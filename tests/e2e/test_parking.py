@@ -9,9 +9,9 @@ import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.party import Party
+from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP
-from loadtests.phones.wire import Dialog, Packet
+from loadtests.phones.wire import Dialog, ReceivedSipMessage
 from tests.e2e.baresip_runner import start_external_call, write_tone
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
@@ -173,7 +173,7 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
     first, second, bob = (party(f"{name}-free") for name in ("first", "second", "bob"))
     bob.register()
 
-    def park(caller: Party) -> tuple[Dialog, Packet]:
+    def park(caller: AutoReplyUserAgent) -> tuple[Dialog, ReceivedSipMessage]:
         """Transfer a new caller to the slot; return the dialog and Bob's final NOTIFY."""
         ack_count, packet = (
             len(bob.received_requests("ACK")),

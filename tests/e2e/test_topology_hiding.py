@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.party import Party, SharedUdpTransport
+from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.worker_crash import WorkerCrash
 from tests.support.servers.load_runs import run
@@ -89,7 +89,8 @@ def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, when: str, metho
     with ExitStack() as stack:
         server = stack.enter_context(hiding_server(*KINDS["between"], tmp_path))
         ann, bob = (
-            Party(name, SharedUdpTransport((server.host, server.port))) for name in ("ann", "bob")
+            AutoReplyUserAgent(name, SharedUdpTransport((server.host, server.port)))
+            for name in ("ann", "bob")
         )
         for party in (ann, bob):
             stack.callback(party.shared_transport.close)

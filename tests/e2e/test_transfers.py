@@ -12,9 +12,9 @@ import pytest
 
 from loadtests.nodes.rtpengine import SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.party import Party, SharedUdpTransport
+from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Dialog, Packet
+from loadtests.phones.wire import Dialog, ReceivedSipMessage
 from tests.e2e.baresip_runner import Baresip, start_external_call, write_tone
 from tests.e2e.conftest import run_server
 from tests.e2e.worker_crash import WorkerCrash
@@ -147,7 +147,7 @@ def test_transferor_must_authenticate_refer(tmp_path):
             phones.append(baresip)
         switch = SharedUdpTransport((server.host, server.port))
         stack.callback(switch.close)
-        caller = Party("49301234567", switch, "carrier.example")
+        caller = AutoReplyUserAgent("49301234567", switch, "carrier.example")
         caller.call("sip:alice@example.com")
         phones[0].wait_event("CALL_ESTABLISHED")
         phones[0].command("transfer", "sip:bob@example.com")
@@ -264,7 +264,7 @@ def test_attended_transfer_has_two_way_audio(anchored, rtp_endpoints) -> None:
         carol.register()
         _, packet, answer = establish_media_call(caller, bob, one, two)
         invite, _, consulted = establish_media_call(bob, carol, four, three)
-        tags = f"to-tag%3D{consulted.tag('To')}%3Bfrom-tag%3D{Packet(invite.encode()).tag('From')}"
+        tags = f"to-tag%3D{consulted.tag('To')}%3Bfrom-tag%3D{ReceivedSipMessage(invite.encode()).tag('From')}"
         refer_to = f"carol@example.com?Replaces={consulted.get('call-id')}%3B{tags}"
         bob_dialog = Dialog.for_callee(packet, answer.tag("To"))
         refer(bob, bob_dialog, refer_to)
@@ -274,7 +274,7 @@ def test_attended_transfer_has_two_way_audio(anchored, rtp_endpoints) -> None:
         update_remote_media(three, carol.expect(method="ACK"))
         received: set[bytes] = set()
         while len(received) < 3:  # a NOTIFY and two BYEs, in any order
-            message = Packet(bob.receive_raw(20.0) or b"")
+            message = ReceivedSipMessage(bob.receive_raw(20.0) or b"")
             bob.respond(message, 200, "OK")
             received.add(message.data)
         assert has_audio_after_stray_rtp(two, three, one)

@@ -14,7 +14,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import Phone, make_two_calls
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.conftest import run_server
 from tests.support.servers.stream_phone import StreamPhone
@@ -100,7 +100,7 @@ def test_tcp_requests_get_responses_despite_killed_workers(server, ports):
     assert killer.killed >= KILL_COUNT
 
 
-def receives_486(caller: Phone, callee: Phone, invite: Packet) -> bool:
+def receives_486(caller: Phone, callee: Phone, invite: ReceivedSipMessage) -> bool:
     """Return True once the caller gets the 486, retransmitting it (RFC 3261 §17.2.1).
 
     A killed worker may lose a copy.

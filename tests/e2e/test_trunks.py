@@ -11,9 +11,9 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.party import Party, SharedStreamTransport, SharedUdpTransport
+from loadtests.phones.party import AutoReplyUserAgent, SharedStreamTransport, SharedUdpTransport
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, WAIT_TIMEOUT_S, Phone
-from loadtests.phones.wire import Dialog, Packet
+from loadtests.phones.wire import Dialog, ReceivedSipMessage
 from tests.e2e.conftest import run_server
 from tests.support.streams.pki import certificate
 
@@ -46,7 +46,7 @@ probe = 1
 
 
 @pytest.fixture(scope="module")
-def trunks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Party]]:
+def trunks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, AutoReplyUserAgent]]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*certificate(tmp_path_factory.mktemp("trunks"), "trunk.test"))
     switches = {
@@ -56,14 +56,14 @@ def trunks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Party
         "NAMED": SharedStreamTransport("127.0.0.5", context),
     }
     yield {
-        name: Party("", switch, switch.host, credentials=Credentials("us", "secret"))
+        name: AutoReplyUserAgent("", switch, switch.host, credentials=Credentials("us", "secret"))
         for name, switch in switches.items()
     }
     for switch in switches.values():
         switch.close()
 
 
-def uri(name: str, trunk: Party) -> str:
+def uri(name: str, trunk: AutoReplyUserAgent) -> str:
     """Return a trunk's URI for the server's configuration."""
     if name == "TLS":
         return f"sips:{trunk.address}"
@@ -71,7 +71,9 @@ def uri(name: str, trunk: Party) -> str:
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, Party]) -> Iterator[Sipherd]:
+def server(
+    tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, AutoReplyUserAgent]
+) -> Iterator[Sipherd]:
     directory = tmp_path_factory.mktemp("server")
     script: Path = directory / "trunks.py"
     script.write_text(POLICY)
@@ -107,7 +109,9 @@ def is_registered(server: Sipherd, registrar: str) -> bool:
     return bool(states[registrar] == "REGISTERED_STATE")
 
 
-def call(phone: Phone, trunk: Party, name: str = "") -> tuple[str, Packet, Packet]:
+def call(
+    phone: Phone, trunk: AutoReplyUserAgent, name: str = ""
+) -> tuple[str, ReceivedSipMessage, ReceivedSipMessage]:
     """Call a trunk and return the INVITE as sent, the INVITE as received, and the 200."""
     before = len(trunk.received_requests("INVITE")), len(trunk.received_requests("ACK"))
     invite = phone.build_invite(name or trunk.shared_transport.transport.lower())
@@ -119,7 +123,7 @@ def call(phone: Phone, trunk: Party, name: str = "") -> tuple[str, Packet, Packe
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_server_registers_and_pings_trunk(
-    server: Sipherd, trunks: dict[str, Party], transport: str
+    server: Sipherd, trunks: dict[str, AutoReplyUserAgent], transport: str
 ) -> None:
     trunk, name = trunks[transport], transport.lower()
     for method in ("REGISTER", "OPTIONS"):
@@ -133,7 +137,7 @@ def test_server_registers_and_pings_trunk(
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_incoming_request_is_identified_as_trunk(
-    server: Sipherd, trunks: dict[str, Party], transport: str
+    server: Sipherd, trunks: dict[str, AutoReplyUserAgent], transport: str
 ) -> None:
     trunks[transport].expect("OPTIONS")
     request = trunks[transport].send_request("MESSAGE", uri="sip:bob@example.com")
@@ -144,7 +148,7 @@ def test_incoming_request_is_identified_as_trunk(
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_either_party_can_hang_up(
-    server: Sipherd, trunks: dict[str, Party], transport: str
+    server: Sipherd, trunks: dict[str, AutoReplyUserAgent], transport: str
 ) -> None:
     trunk = trunks[transport]
     with Phone("caller", (server.host, server.port)) as phone:
@@ -167,7 +171,7 @@ def test_either_party_can_hang_up(
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_dlg_end_dlg_sends_bye_to_trunk(
-    server: Sipherd, trunks: dict[str, Party], transport: str
+    server: Sipherd, trunks: dict[str, AutoReplyUserAgent], transport: str
 ) -> None:
     trunk = trunks[transport]
     with Phone("caller", (server.host, server.port)) as phone:
@@ -178,7 +182,7 @@ def test_dlg_end_dlg_sends_bye_to_trunk(
         assert trunk.expect("BYE", after=byes).get("Via").startswith(f"SIP/2.0/{transport} ")
 
 
-def test_failed_trunks_recover(server: Sipherd, trunks: dict[str, Party]) -> None:
+def test_failed_trunks_recover(server: Sipherd, trunks: dict[str, AutoReplyUserAgent]) -> None:
     failing = {transport.lower(): trunks[transport] for transport in TRANSPORTS}
     for change, up in ((None, True), ("close", False), ("start", True)):
         for trunk in failing.values() if change else ():
@@ -194,7 +198,7 @@ def test_failed_trunks_recover(server: Sipherd, trunks: dict[str, Party]) -> Non
 
 
 def test_our_name_is_used_in_via_contact_and_record_route(
-    server: Sipherd, trunks: dict[str, Party]
+    server: Sipherd, trunks: dict[str, AutoReplyUserAgent]
 ) -> None:
     trunk, us = trunks["NAMED"], f"@{OUR_NAME};transport=tls>"
     packet = trunk.expect("OPTIONS")
@@ -254,7 +258,9 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 trunk.expect("BYE", after=byes)
 
 
-def test_trunk_is_pinged_during_calls(server: Sipherd, trunks: dict[str, Party]) -> None:
+def test_trunk_is_pinged_during_calls(
+    server: Sipherd, trunks: dict[str, AutoReplyUserAgent]
+) -> None:
     trunk = trunks["NAMED"]
     before = len(trunk.received_requests("OPTIONS"))
     with Phone("busy-phone", (server.host, server.port)) as phone:

@@ -6,20 +6,20 @@ import os
 import signal
 
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.party import MESSAGE_WAIT_TIMEOUT_S, Party
-from loadtests.phones.wire import Packet
+from loadtests.phones.party import MESSAGE_WAIT_TIMEOUT_S, AutoReplyUserAgent
+from loadtests.phones.wire import ReceivedSipMessage
 
 
 class WorkerCrash:
     """Kills all workers when a party receives a request such as "INVITE" or "NOTIFY 200 OK"."""
 
-    def __init__(self, server: Sipherd, party: Party, when: str, trigger: str) -> None:
+    def __init__(self, server: Sipherd, party: AutoReplyUserAgent, when: str, trigger: str) -> None:
         self.server = server
         self.method, _, self.text = trigger.partition(" ")
         self.killed: list[int] = []
         setattr(party, f"{when}_response_callback", self.on_request)
 
-    def on_request(self, request: Packet) -> None:
+    def on_request(self, request: ReceivedSipMessage) -> None:
         """Kill the workers at the first matching request."""
         if request.method == self.method and self.text in request.body and not self.killed:
             self.killed.extend(self.server.worker_pids())

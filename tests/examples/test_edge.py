@@ -9,7 +9,7 @@ import pytest
 from proxy.dialog import decoded
 from proxy.dialog.ended_call import call_history_event
 from proxy.features.gateways.failover import Gateways
-from proxy.registrar.binding import Binding, decode
+from proxy.registrar.binding import Binding, decode_bindings
 from proxy.shm.gateway_table import CALLS_ATTEMPTED_COUNTER
 from tests.support.calls.transcript import EXAMPLES
 from workers.testing.fake_worker import Sent
@@ -55,7 +55,7 @@ def call_from_pbx(kit: PolicyKit, registered: Sent, uri: str, route: str = "") -
 
 def bindings(kit: PolicyKit) -> list[Binding]:
     records = kit.world.worker.registrar.location_table.scan(0, 99)[0]
-    return [binding for _, payload in records for binding in decode(payload)]
+    return [binding for _, payload in records for binding in decode_bindings(payload)]
 
 
 # -- the Path -------------------------------------------------------------------------------------

@@ -21,8 +21,7 @@ from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import EndReason
 from proxy.errors import BadClusterFrame, BadMessage
 from proxy.features.uac.dialog_requests import mark_byes_pending
-from proxy.registrar.binding import Binding
-from proxy.registrar.binding import encode as encode_bindings
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import FORMAT_VERSION_WITHOUT_STRINGS
 from proxy.registrar.replica import BindingsCodec
 from proxy.versions.hlc import HybridClock

@@ -5,20 +5,20 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.cluster.frames import Frame, encode_frame, encode_records
+from proxy.cluster.frames import ClusterFrame, encode_frame, encode_records
 from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
     ClusterHeartbeat,
     FrameKind,
-    Hello,
+    HelloMessage,
     ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     SnapshotEnd,
     SnapshotRequest,
-    Welcome,
+    WelcomeMessage,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode_dialog_record as encode_dialog
@@ -28,8 +28,7 @@ from proxy.dialog.layout import (
     FLAG_REINVITE_PING_CALLER,
 )
 from proxy.dialog.states import DialogState, EndReason
-from proxy.registrar.binding import Binding
-from proxy.registrar.binding import encode as encode_bindings
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
 
 WALL = 1_700_000_000_000
@@ -90,8 +89,8 @@ RECORDS = [
     (3, b"1 192.0.2.2:5060", encode_tombstone(WALL << 16, 1)),
 ]
 BODIES = {
-    FrameKind.HELLO: Hello(1, 0, 0, WALL, (1, 2, 3)).encode(),
-    FrameKind.WELCOME: Welcome(1, 0, False).encode(),
+    FrameKind.HELLO: HelloMessage(1, 0, 0, WALL, (1, 2, 3)).encode(),
+    FrameKind.WELCOME: WelcomeMessage(1, 0, False).encode(),
     FrameKind.DATA: encode_records(CHANGE_BATCH_HEADER_STRUCT.pack(0), RECORDS),
     FrameKind.ACK: ReplicationAck(1, 32, False, True).encode(),
     FrameKind.SNAPSHOT_REQUEST: SnapshotRequest(1, AntiEntropyDigests().bucket_checksums).encode(),
@@ -109,7 +108,7 @@ BODIES = {
 
 def make_frame(kind: int, body: bytes, sequence: int = 1, epoch: int = 1) -> bytes:
     """Build a frame from node 2 to node 1 with valid checksums around any body."""
-    return encode_frame(Frame(kind, 1, 2, 1, epoch, sequence, body))
+    return encode_frame(ClusterFrame(kind, 1, 2, 1, epoch, sequence, body))
 
 
 SEEDS = [make_frame(kind, body) for kind, body in BODIES.items()]

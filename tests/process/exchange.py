@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 from loadtests.phones.phone import Phone, hang_up
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from tests.support.servers.process_harness import Server, wait_for
 
 CALLS = 12
@@ -21,7 +21,7 @@ class CallDriver:
         self.bob = stack.enter_context(Phone("bob", address))
         self.bob.register()
         self.invites: list[str] = []
-        self.ringing: list[Packet] = []
+        self.ringing: list[ReceivedSipMessage] = []
 
     def ring(self, count: int = CALLS) -> None:
         """Start `count` calls and leave them ringing."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from tests.support.servers.process_harness import Server
 
 SERVER_DOMAIN = "127.0.0.1"  # the server's domain if none is configured
@@ -37,7 +37,7 @@ class OptionsPhone(Phone):
         """Return True if every request gets a response, except those counted as dropped."""
         missing = set(call_ids)
 
-        def was_last(response: Packet) -> bool:
+        def was_last(response: ReceivedSipMessage) -> bool:
             missing.discard(response.get("call-id"))
             return not missing
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from loadtests.phones.phone import Phone, establish_call, hang_up
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from proxy.limits.bounds import MAX_WATCHED_USERS
 from tests.support.servers.process_harness import (
     SETTINGS,
@@ -61,7 +61,7 @@ class Watcher(Phone):
                 self.send_authenticated()
                 data = self.receive_raw(WAIT_TIMEOUT_S)
             assert data is not None, (self.states, self.statuses)
-            packet = Packet(data)
+            packet = ReceivedSipMessage(data)
             self.statuses[packet.status] += 1
             if packet.method == "NOTIFY" and not packet.status:
                 user = packet.get("from").partition("sip:")[2].partition("@")[0]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from tests.support.servers.process_harness import (
     SETTINGS,
     WAIT_TIMEOUT_S,
@@ -43,7 +43,7 @@ class Gateway(Phone):
         super().__init__("gw", ("127.0.0.1", 0))
         self.caller = Phone("a", self.server)
         self.sent: dict[str, str] = {}
-        self.invites: dict[str, Packet] = {}
+        self.invites: dict[str, ReceivedSipMessage] = {}
 
     def call(self, number: int) -> None:
         call, contact = f"call-{number}", f"Contact: {self.caller.contact}\r\n"
@@ -51,9 +51,9 @@ class Gateway(Phone):
         self.sent[call] = self.caller.build_request("INVITE", uri, headers=contact, call_id=call)
         self.caller.send(self.sent[call])
 
-    def final_responses(self, count: int) -> dict[str, Packet]:
+    def final_responses(self, count: int) -> dict[str, ReceivedSipMessage]:
         """Wait for final responses to `count` INVITEs and return them by Call-ID."""
-        responses: dict[str, Packet] = {}
+        responses: dict[str, ReceivedSipMessage] = {}
         while len(responses) < count:
             packet = self.caller.receive_final_response("INVITE")
             responses[packet.get("call-id")] = packet
@@ -63,7 +63,7 @@ class Gateway(Phone):
         """Receive until requests of this method have arrived for `count` calls."""
         seen: set[str] = set()
         while len(seen) < count:
-            packet = Packet(self.receive_raw(WAIT_TIMEOUT_S) or b"nothing")
+            packet = ReceivedSipMessage(self.receive_raw(WAIT_TIMEOUT_S) or b"nothing")
             assert packet.start_line != "nothing", f"{len(seen)} of {count} {method}"
             if packet.start_line.startswith(method):
                 seen.add(packet.get("call-id"))

@@ -9,9 +9,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from loadtests.phones.party import Party, SharedUdpTransport
+from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from tests.process.cluster_harness import Pair, start_both
 from tests.support.servers.process_harness import SETTINGS, Server, wait_for
 from workers.storage.setup import create_tables
@@ -37,7 +37,7 @@ silence = 0.5
 pytestmark = pytest.mark.compiled
 
 
-def call(server: Server) -> Packet:
+def call(server: Server) -> ReceivedSipMessage:
     """Send an INVITE and return its final response."""
     with Phone("a", ("127.0.0.1", server.port)) as phone:
         phone.send(phone.build_invite(f"sip:1@127.0.0.1:{server.port}"))
@@ -45,14 +45,14 @@ def call(server: Server) -> Packet:
 
 
 @pytest.fixture
-def carriers() -> Iterator[Callable[[str], Party]]:
+def carriers() -> Iterator[Callable[[str], AutoReplyUserAgent]]:
     """A factory of carriers that give one fixed response to all requests, or none."""
     with ExitStack() as stack:
 
-        def make(status: str = "200 OK") -> Party:
+        def make(status: str = "200 OK") -> AutoReplyUserAgent:
             switch = SharedUdpTransport()
             stack.callback(switch.close)
-            return Party("", switch, auto_reply_status=status)
+            return AutoReplyUserAgent("", switch, auto_reply_status=status)
 
         yield make
 

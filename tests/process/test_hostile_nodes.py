@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from proxy.cluster.cluster_outbox import DATA_SOCKET_ID, HEARTBEAT_SOCKET_ID
-from proxy.cluster.frames import Frame, encode_frame
-from proxy.cluster.messages import ClusterHeartbeat, FrameKind, Hello
+from proxy.cluster.frames import ClusterFrame, encode_frame
+from proxy.cluster.messages import ClusterHeartbeat, FrameKind, HelloMessage
 from tests.process.cluster_harness import (
     are_equal,
     has_binding,
@@ -47,7 +47,7 @@ class Forger:
         wait_for(sent)
 
     def send_frame(self, kind: int, body: bytes, epoch: int = 1_000, sequence: int = 1) -> bytes:
-        data = encode_frame(Frame(kind, 1, 3, 1, epoch, sequence, body))
+        data = encode_frame(ClusterFrame(kind, 1, 3, 1, epoch, sequence, body))
         self.send(data, HEARTBEAT_SOCKET_ID if kind == FrameKind.HEARTBEAT else DATA_SOCKET_ID)
         return data
 
@@ -65,7 +65,7 @@ def test_malicious_peer_changes_no_state(pair):
         0, 0, 0, 0, True, False, 0, True, ((1, True),), (("vip", 1 << 60, 3),)
     ).encode()
     good = forger.send_frame(FrameKind.HEARTBEAT, beat)
-    hello = Hello(1, 0, 0, 0, (1, 3)).encode()
+    hello = HelloMessage(1, 0, 0, 0, (1, 3)).encode()
     seen = [good, forger.send_frame(FrameKind.HELLO, hello)]
     for kind in range(256):
         forger.send_frame(kind, rng.randbytes(rng.choice((0, 1, 8, 40, 400, 5_000))))

@@ -18,7 +18,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.party import Party, SharedUdpTransport
+from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
 from tests.support.servers.process_harness import wait_for
 from tests.support.servers.provider import (
@@ -34,19 +34,21 @@ SECOND_SERVER_SECTION = "A second server"
 
 
 @pytest.fixture
-def peer() -> Iterator[Callable[..., Party]]:
+def peer() -> Iterator[Callable[..., AutoReplyUserAgent]]:
     """A factory of carriers and callees that respond automatically."""
     with ExitStack() as stack:
 
-        def make(address: str, port: int = 0, credentials: Credentials | None = None) -> Party:
+        def make(
+            address: str, port: int = 0, credentials: Credentials | None = None
+        ) -> AutoReplyUserAgent:
             switch = SharedUdpTransport(host=address, port=port)
             stack.callback(switch.close)
-            return Party("", switch, credentials=credentials)
+            return AutoReplyUserAgent("", switch, credentials=credentials)
 
         yield make
 
 
-def numbers(peer: Party) -> list[str]:
+def numbers(peer: AutoReplyUserAgent) -> list[str]:
     """Return the numbers that a party has received INVITEs for."""
     return [
         request.uri.partition(":")[2].partition("@")[0]
@@ -72,7 +74,7 @@ def machines(tmp_path: Path) -> Iterator[list[Machine]]:
 
 
 def test_following_provider_guide_yields_working_calls(
-    machines: list[Machine], peer: Callable[..., Party]
+    machines: list[Machine], peer: Callable[..., AutoReplyUserAgent]
 ) -> None:
     first, second = machines
     port = first.port

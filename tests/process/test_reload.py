@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from proxy.errors import ExitStatus
 from tests.process.sip_phone import OptionsPhone
 from tests.support.servers.process_harness import (
@@ -80,7 +80,7 @@ def reload_count(server: Server) -> int:
 def status_of(phone: OptionsPhone, call_id: str, user: str = "any") -> int:
     """Return the final status of an OPTIONS, retransmitting in case a worker crashes."""
 
-    def receive_response() -> Packet | None:
+    def receive_response() -> ReceivedSipMessage | None:
         phone.send_options(user, call_id)
         return phone.receive_matching(
             lambda packet: packet.get("call-id") == call_id and packet.status >= 200, 1.0

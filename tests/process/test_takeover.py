@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.phones.phone import Phone, establish_call
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from tests.process.cluster_harness import Pair, start_both, statistic
 from tests.support.servers.process_harness import WAIT_TIMEOUT_S, Server, ServerFactory, wait_for
 
@@ -66,7 +66,7 @@ class CallParties:
                 phone.sock.settimeout(min(left, 0.02))
                 with suppress(TimeoutError):
                     data, source = phone.sock.recvfrom(65_536)
-                    if not (packet := Packet(data)).status:
+                    if not (packet := ReceivedSipMessage(data)).status:
                         self.received.append((packet.method, source[1]))
                         phone.respond(packet, 200, "OK", destination=source)
 

@@ -10,7 +10,7 @@ from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import free_port
 from loadtests.machine.processes import child_pids_by_role
 from loadtests.nodes.servers import Sipherd, wait_for
-from loadtests.phones.streaming import StreamPhone as Phone
+from loadtests.phones.streaming import TcpTlsPhone as Phone
 from loadtests.phones.streaming import (
     insecure_tls_context,
     register_all_phones,

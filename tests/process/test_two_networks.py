@@ -17,7 +17,7 @@ from loadtests.machine.namespaces import (
 )
 from loadtests.nodes.servers import NO_LOAD_SHEDDING_TOML
 from loadtests.phones.phone import Phone, make_two_calls
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from tests.support.servers.process_harness import SOURCES, wait_for
 
 SETTINGS = """
@@ -97,7 +97,9 @@ def test_call_between_networks_uses_matching_via(network):
         bob.register()
         make_two_calls(alice, bob)
     for node, each in enumerate((alice, bob), 1):
-        packets = [packet for packet in map(Packet, each.seen_datagrams) if not packet.status]
+        packets = [
+            packet for packet in map(ReceivedSipMessage, each.seen_datagrams) if not packet.status
+        ]
         assert {packet.get("Via").partition(";")[0] for packet in packets} == {
             f"SIP/2.0/UDP 10.78.{node}.1:5060"
         }

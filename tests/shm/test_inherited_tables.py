@@ -21,7 +21,7 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
@@ -32,7 +32,7 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.worker_table import WorkerTable
 
-TIMING = PipeTiming(10_000, 10_000, 200, False, 3_600_000)
+TIMING = RateLimitTiming(10_000, 10_000, 200, False, 3_600_000)
 KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
     "answers": (lambda path: QueryCacheTable.create(path, 64), QueryCacheTable.from_arena),
     "changes": (lambda path: TableChangeRing.create(path, 64), TableChangeRing.from_arena),

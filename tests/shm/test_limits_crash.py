@@ -25,11 +25,11 @@ from proxy.shm.flood_sources import (
     VERDICT_SOURCE_OVER_LIMIT,
     FloodSourceTable,
 )
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 from proxy.shm.pipes import PIPE_TABLE_FULL, REQUEST_ADMITTED, RateLimitTable
 from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
-TIMING = PipeTiming(
+TIMING = RateLimitTiming(
     counting_interval_ms=1_000,
     window_size_ms=1_000,
     time_slot_length_ms=100,
@@ -166,7 +166,7 @@ LIMIT = 100
 WINDOW_MS = 300
 SLOT_MS = 20
 RUN_MS = 4 * WINDOW_MS
-FAST_TIMING = PipeTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval_not_second=True)
+FAST_TIMING = RateLimitTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval_not_second=True)
 
 
 START_MS = 1_000 * WINDOW_MS

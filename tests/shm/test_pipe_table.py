@@ -10,11 +10,11 @@ from proxy.limits.algorithms import (
     ALGORITHM_TAILDROP,
 )
 from proxy.shm import pipe_layout, pipe_view
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 from proxy.shm.pipes import PIPE_TABLE_FULL, REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
 from tests.support.shm.processes import end, spawn_stopped
 
-TIMING = PipeTiming(
+TIMING = RateLimitTiming(
     counting_interval_ms=1_000,
     window_size_ms=1_000,
     time_slot_length_ms=100,
@@ -23,7 +23,7 @@ TIMING = PipeTiming(
 START = 1_000_000
 
 
-def make(capacity: int = 8, timing: PipeTiming = TIMING) -> RateLimitTable:
+def make(capacity: int = 8, timing: RateLimitTiming = TIMING) -> RateLimitTable:
     return RateLimitTable.create(None, capacity, timing, seed=7)
 
 
@@ -74,7 +74,7 @@ def test_table_with_all_tags_used_by_an_earlier_version_recovers():
 def test_per_second_limit_is_independent_of_the_slot_period(slot_period):
     """A one-hour window needs 15 s slots, which must not affect a gateway's CPS limit."""
     pipes = make(
-        timing=PipeTiming(window_size_ms=200 * slot_period, time_slot_length_ms=slot_period)
+        timing=RateLimitTiming(window_size_ms=200 * slot_period, time_slot_length_ms=slot_period)
     )
     passed = [
         sum(

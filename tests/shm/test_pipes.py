@@ -23,10 +23,10 @@ from proxy.limits.algorithms import (
 from proxy.limits.feedback import PidGains
 from proxy.shm import layout, pipe_layout, pipe_view
 from proxy.shm.arena import Arena
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 from proxy.shm.pipes import PIPE_TABLE_FULL, REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
 
-TIMING = PipeTiming(
+TIMING = RateLimitTiming(
     counting_interval_ms=1_000,
     window_size_ms=1_000,
     time_slot_length_ms=100,
@@ -36,7 +36,7 @@ START = 1_000_000
 STEPS = st.lists(st.integers(0, 400), min_size=1, max_size=150)  # ms between two checks
 
 
-def make(capacity: int = 8, timing: PipeTiming = TIMING) -> RateLimitTable:
+def make(capacity: int = 8, timing: RateLimitTiming = TIMING) -> RateLimitTable:
     return RateLimitTable.create(None, capacity, timing, seed=7)
 
 
@@ -132,7 +132,7 @@ def test_red_spreads_admitted_requests_evenly():
 
 
 def test_limit_is_per_second_by_default():
-    pipes = make(timing=PipeTiming())
+    pipes = make(timing=RateLimitTiming())
     for algorithm, admitted in (
         (ALGORITHM_TAILDROP, 30),
         (ALGORITHM_RED, 30),
@@ -356,8 +356,8 @@ def test_corrupt_pipe_count_does_not_underflow():
 def test_file_layout_matches_released_versions():
     """Otherwise an upgrade would reject the files and start with empty ones."""
     table = (100_000, 131_072, 1_024, 906, 4_096, 69_632, 603_392, 79_104, 610_304, 600)
-    assert layout.compute_table_geometry(100_000, 600) == ((*table, *(0,) * 6), 59_985_920)
-    assert pipe_layout.compute_pipe_file_geometry(1_000, PipeTiming()) == (
+    assert layout.compute_table_layout(100_000, 600) == ((*table, *(0,) * 6), 59_985_920)
+    assert pipe_layout.compute_rate_limit_file_layout(1_000, RateLimitTiming()) == (
         1_000,
         2_048,
         20_544,
@@ -367,7 +367,7 @@ def test_file_layout_matches_released_versions():
 
 
 def test_pipes_survive_reopening_the_file(tmp_path):
-    path, timing = str(tmp_path / "limits.table"), PipeTiming(2_000, 1_000, 100, False, 90_000)
+    path, timing = str(tmp_path / "limits.table"), RateLimitTiming(2_000, 1_000, 100, False, 90_000)
     pipes = RateLimitTable.create(path, 8, timing, seed=7)
     pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
     pipes.arena.close()
@@ -387,7 +387,7 @@ def test_per_second_allowance_returns_gradually_within_a_slot():
         for ms in (0, 999, 1_000, 1_050, 1_099)
     ]
     assert passed == [5, 0, 0, 2, 2]
-    uneven = make(timing=PipeTiming(window_size_ms=3_000, time_slot_length_ms=150))
+    uneven = make(timing=RateLimitTiming(window_size_ms=3_000, time_slot_length_ms=150))
     assert (
         sum(
             uneven.check_request(b"p", 9, ALGORITHM_SLIDING_WINDOW_1S, 3_000 + ms)
@@ -422,11 +422,11 @@ def test_invalid_table_parameters_are_rejected():
     with pytest.raises(ShmError):
         make(capacity=0)
     for slots in (1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS):
-        make(timing=PipeTiming(window_size_ms=slots, time_slot_length_ms=1))
+        make(timing=RateLimitTiming(window_size_ms=slots, time_slot_length_ms=1))
     for timing in (
-        PipeTiming(1, 0, 1),
-        PipeTiming(1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS + 1, 1),
-        PipeTiming(0),
+        RateLimitTiming(1, 0, 1),
+        RateLimitTiming(1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS + 1, 1),
+        RateLimitTiming(0),
     ):
         with pytest.raises(ShmError):
             make(timing=timing)

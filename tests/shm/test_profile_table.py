@@ -115,7 +115,7 @@ def test_scan_over_empty_slots_is_incremental():
 
 def test_rejected_first_member_creates_no_group():
     table = ProfileTable.create(None, 10, 10)
-    assert table.store_peer_count(KEY, 2, 1, 3, NOW + 10, NOW)
+    assert table.store_count_from_peer(KEY, 2, 1, 3, NOW + 10, NOW)
     assert not table.add_dialog_within_limit(KEY, did(1), 0, 3, NOW)
     assert groups(table) == [(KEY, 0, 3)]
     assert table.add_dialog_within_limit(KEY, did(1), 0, 4, NOW)
@@ -127,8 +127,10 @@ def test_rejected_first_member_creates_no_group():
 def test_peer_is_counted_once_after_another_peer_count_expires(silent):
     table = ProfileTable.create(None, 10, 10)
     for node in (2, 3):
-        assert table.store_peer_count(KEY, node, 1, 4, NOW + (10 if node == silent else 30), NOW)
-    assert table.store_peer_count(KEY, 5 - silent, 1, 6, NOW + 40, NOW + 20)
+        assert table.store_count_from_peer(
+            KEY, node, 1, 4, NOW + (10 if node == silent else 30), NOW
+        )
+    assert table.store_count_from_peer(KEY, 5 - silent, 1, 6, NOW + 40, NOW + 20)
     assert table.member_count(KEY, NOW + 20) == 6
 
 
@@ -137,21 +139,21 @@ def test_counts_of_other_nodes():
     assert table.add_dialog_within_limit(KEY, did(1), 0, 0, NOW)
     for node in range(2, 9):
         for count in (99, node):  # the last count wins
-            assert table.store_peer_count(KEY, node, 5, count, NOW + 10, NOW)
+            assert table.store_count_from_peer(KEY, node, 5, count, NOW + 10, NOW)
     assert table.member_count(KEY, NOW) == 1 + sum(range(2, 9))
-    assert not table.store_peer_count(KEY, 9, 1, 1, NOW + 10, NOW), (
+    assert not table.store_count_from_peer(KEY, 9, 1, 1, NOW + 10, NOW), (
         "counts of at most seven peers are stored"
     )
-    assert table.store_peer_count(KEY, 2, 6, 0, NOW + 10, NOW)
-    assert not table.store_peer_count(KEY, 2, 5, 100, NOW + 10, NOW), (
+    assert table.store_count_from_peer(KEY, 2, 6, 0, NOW + 10, NOW)
+    assert not table.store_count_from_peer(KEY, 2, 5, 100, NOW + 10, NOW), (
         "a count from before the peer's restart is ignored"
     )
-    assert table.store_peer_count(KEY, 9, 1, 2, NOW + 10, NOW), (
+    assert table.store_count_from_peer(KEY, 9, 1, 2, NOW + 10, NOW), (
         "reuses the slot of a peer whose count is 0"
     )
     table.remove_member(KEY, did(1), NOW)
     assert table.member_count(KEY, NOW) == 2 + sum(range(3, 9))
-    assert table.store_peer_count(KEY, 10, 1, 1, NOW + 11, NOW + 10), (
+    assert table.store_count_from_peer(KEY, 10, 1, 1, NOW + 11, NOW + 10), (
         "the other peers' counts have expired"
     )
     table.free_empty_entries(0, table.profile_entry_capacity, NOW + 11)
@@ -167,7 +169,7 @@ def test_full_table_rejects_additions_and_keeps_its_contents():
     for number in range(members):
         table.remove_member(b"all\0", did(number), NOW)
     values = until_full(
-        lambda number: table.store_peer_count(b"v\0%d" % number, 2, 1, 1, NOW + 10, NOW)
+        lambda number: table.store_count_from_peer(b"v\0%d" % number, 2, 1, 1, NOW + 10, NOW)
     )
     assert len(groups(table)) == values
 
@@ -205,7 +207,7 @@ def test_every_group_slot_is_usable_and_swept():
     )
     for key in keys:
         assert table.add_dialog_within_limit(key, did(1), 0, 0, NOW)
-        assert table.store_peer_count(key, 2, 1, 2, NOW + 1, NOW)
+        assert table.store_count_from_peer(key, 2, 1, 2, NOW + 1, NOW)
     assert run_sweep(table).count(keys[-1]) == 1
     for key in keys[0], keys[-1]:
         assert (
@@ -244,11 +246,11 @@ def test_group_is_removed_when_its_last_peer_count_drops_to_zero():
     table = ProfileTable.create(None, 10, 10)
     results = []
     for incarnation, count in ((6, 0), (6, 3), (6, 0), (1, 2)):
-        assert table.store_peer_count(KEY, 2, incarnation, count, NOW + 10, NOW)
+        assert table.store_count_from_peer(KEY, 2, incarnation, count, NOW + 10, NOW)
         results.append(groups(table))
     assert results == [[], [(KEY, 0, 3)], [], [(KEY, 0, 2)]]
     for count in (4, 5):  # another peer reuses the entry
-        assert table.store_peer_count(KEY, 3, 1, count, NOW + 20, NOW + 10)
+        assert table.store_count_from_peer(KEY, 3, 1, count, NOW + 20, NOW + 10)
     assert table.member_count(KEY, NOW + 10) == 5
 
 
@@ -258,11 +260,14 @@ OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {
     "one too many": (3, lambda table: table.add_dialog_within_limit(KEY, did(9), 1, 3, NOW)),
     "one of two leaves": (2, lambda table: table.remove_member(KEY, did(0), NOW)),
     "the last leaves": (1, lambda table: table.remove_member(KEY, did(0), NOW)),
-    "a peer speaks": (1, lambda table: table.store_peer_count(KEY, 3, 1, 4, NOW + 5, NOW)),
-    "a peer speaks first": (0, lambda table: table.store_peer_count(KEY, 3, 1, 4, NOW + 5, NOW)),
+    "a peer speaks": (1, lambda table: table.store_count_from_peer(KEY, 3, 1, 4, NOW + 5, NOW)),
+    "a peer speaks first": (
+        0,
+        lambda table: table.store_count_from_peer(KEY, 3, 1, 4, NOW + 5, NOW),
+    ),
     "a peer count drops to zero": (
         0,
-        lambda table: table.store_peer_count(KEY, 2, 1, 0, NOW + 5, NOW),
+        lambda table: table.store_count_from_peer(KEY, 2, 1, 0, NOW + 5, NOW),
     ),
 }
 
@@ -277,7 +282,7 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
         for number in range(before):
             table.add_dialog_within_limit(KEY, did(number), 1, 0, NOW)
         if operation == "a peer count drops to zero":
-            table.store_peer_count(KEY, 2, 1, 4, NOW + 5, NOW)
+            table.store_count_from_peer(KEY, 2, 1, 4, NOW + 5, NOW)
         kill(action, table)
         # The sweep completes an interrupted change even if no other process touches the group.
         if swept:
@@ -353,7 +358,7 @@ def dialog_id(number: int) -> bytes:
 def test_only_changed_counts_are_reported():
     table = ProfileTable.create(None, 256, 256)
     counts = ProfileCountTracker(table)
-    table.store_peer_count(b"p\0c", 2, 1, 7, STARTED_AT + 10, STARTED_AT)
+    table.store_count_from_peer(b"p\0c", 2, 1, 7, STARTED_AT + 10, STARTED_AT)
     assert (counts.changed_counts(), counts.used_profile_entry_count) == ({}, 1), (
         "a peer's members are not counted as local"
     )

@@ -245,7 +245,7 @@ def test_table_survives_close_and_attach(tmp_path):
         (BOOT, False, False),
     ):
         again = LocationTable.open_and_recover(path, boot_id=boot)
-        assert again.crash_recovery_result == layout.RecoveryResult(
+        assert again.crash_recovery_result == layout.TableRecoveryResult(
             500, 0, 0, was_clean=clean, same_boot=same
         )
         assert (again.count, again.statistics_total) == (500, 1000)
@@ -325,7 +325,7 @@ def test_invalid_file_is_rejected_with_a_clear_error(tmp_path):
     for capacity, each in ((0, 0), (1 << 20, 1 << 18)):  # a link can address 128 GiB
         with pytest.raises(ShmError, match="invalid table size"):
             LocationTable.create(str(tmp_path / "none"), capacity, bytes_per_record=each)
-    assert layout.compute_table_geometry(1 << 20, 1 << 17)[0][:2] == (1 << 20, 1 << 20)
+    assert layout.compute_table_layout(1 << 20, 1 << 17)[0][:2] == (1 << 20, 1 << 20)
     with pytest.raises(ShmError):
         LocationTable.open_and_recover(str(tmp_path))
 
@@ -354,13 +354,13 @@ def test_corrupt_header_is_rejected(tmp_path, offset, sentence):
 
 
 def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
-    sizes, size = layout.compute_table_geometry(64, 600)
+    sizes, size = layout.compute_table_layout(64, 600)
     invalid_sizes = (
         *sizes[:3],
         1,
         *sizes[4:],
-    )  # a geometry that `compute_table_geometry` never produces
-    larger, _ = layout.compute_table_geometry(64, 99_000)
+    )  # a geometry that `compute_table_layout` never produces
+    larger, _ = layout.compute_table_layout(64, 99_000)
     for name, kind, text, geometry, sentence in (
         (
             "size",
@@ -498,7 +498,7 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
     path.write_bytes(data)
     assert "damaged" in check_table_file(str(path)).errors[0]
     again = LocationTable.open_and_recover(str(path))
-    assert again.crash_recovery_result == layout.RecoveryResult(
+    assert again.crash_recovery_result == layout.TableRecoveryResult(
         *loaded, was_clean=False, same_boot=True
     )
     assert {key: again.read_with_commit_stamp(key)[0] for key in values} == values

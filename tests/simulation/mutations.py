@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from proxy.cluster import merge
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.frames import Frame
-from proxy.cluster.link import LinkReceiver, PeerLink
+from proxy.cluster.frames import ClusterFrame
+from proxy.cluster.link import PeerLink, ReplicationReceiver
 from proxy.cluster.tags import SharingTags
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.errors import RecordVersionForDeltaMissing
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from tests.simulation.node import Node
 from tests.support.cluster.simulated_store import DESTINATIONS, DIALOGS, LOCATION, MemoryStore
@@ -25,7 +25,7 @@ def _write_bindings_without_tombstone(
     self: Node, aor: bytes, others: list[Binding], fresh: Binding
 ) -> None:
     bindings = others if fresh.flags & TOMBSTONE_FLAG else [*others, fresh]
-    self.store.commit(LOCATION, aor, encode(bindings) if bindings else None, "edge")
+    self.store.commit(LOCATION, aor, encode_bindings(bindings) if bindings else None, "edge")
 
 
 def _write_call_without_tombstone(self: Node, key: bytes, body: bytes) -> None:
@@ -37,11 +37,11 @@ def _write_destination_without_tombstone(self: Node, key: bytes, body: bytes) ->
     self.store.commit(DESTINATIONS, key, None if is_tombstone else body, "edge")
 
 
-def _accept_any_batch_order(self: LinkReceiver, after: int, upto: int) -> int:
+def _accept_any_batch_order(self: ReplicationReceiver, after: int, upto: int) -> int:
     return 1
 
 
-def _accept_any_peer_epoch(self: Cluster, link: PeerLink, frame: Frame) -> bool:
+def _accept_any_peer_epoch(self: Cluster, link: PeerLink, frame: ClusterFrame) -> bool:
     if frame.sender_start_epoch > link.receiver.peer_start_epoch:
         self._on_peer_restart(link, frame.sender_start_epoch)
     return True
@@ -76,7 +76,7 @@ MUTATIONS: dict[str, list[Patch]] = {
         (Node, "write_call", _write_call_without_tombstone),
         (Node, "write_destination", _write_destination_without_tombstone),
     ],
-    "sequence": [(LinkReceiver, "check_batch_order", _accept_any_batch_order)],
+    "sequence": [(ReplicationReceiver, "check_batch_order", _accept_any_batch_order)],
     "epochs": [(Cluster, "_check_peer_epoch", _accept_any_peer_epoch)],
     "tag-epochs": [(SharingTags, "is_newer_epoch", _accept_any_tag_epoch)],
     "versions": [(MemoryStore, "merge_peer_record", _merge_last_arrival_wins)],

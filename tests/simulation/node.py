@@ -8,7 +8,7 @@ from struct import Struct
 from proxy.cluster import merge
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.simulated_calls import next_record
@@ -92,7 +92,7 @@ class Node:
 
     def _bindings(self, aor: bytes) -> list[Binding]:
         body = self.store.read_record(LOCATION, aor)
-        return decode(body) if body is not None else []
+        return decode_bindings(body) if body is not None else []
 
     def _bind(
         self, aor: bytes, contact: bytes, cseq: int, expires: int, flags: int, now: int
@@ -112,7 +112,7 @@ class Node:
 
     def write_bindings(self, aor: bytes, others: list[Binding], fresh: Binding) -> None:
         """Commit a location record. A mutation overrides this to drop tombstones."""
-        self.store.commit(LOCATION, aor, encode([*others, fresh]), "edge")
+        self.store.commit(LOCATION, aor, encode_bindings([*others, fresh]), "edge")
 
     def change_call(self, key: bytes, now: int) -> int:
         """Advance a dialog to its next state and return the new version."""

@@ -9,8 +9,8 @@ from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE_FLAG
 from proxy.dialog.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, REPLICATION_VERSION_OFFSET
 from proxy.dialog.outcome import certainty_of_call_answer, certainty_of_call_end
 from proxy.dialog.record import read_dialog_id
-from proxy.dialog.replica import is_dialog_tombstone, rank_by_cdr_write_state
-from proxy.registrar.binding import Binding, decode
+from proxy.dialog.replica import cdr_write_progress, is_dialog_tombstone
+from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG as BINDING_TOMBSTONE_FLAG
 from proxy.registrar.layout import WILDCARD_CONTACT
 from proxy.shm.little_endian import get_u16, get_u64
@@ -36,7 +36,7 @@ def parts_of(table: int, key: bytes, body: bytes | None) -> dict[Part, State]:
     if body is None:
         return {}
     if table == LOCATION:
-        return _binding_parts(key, decode(body))
+        return _binding_parts(key, decode_bindings(body))
     return {
         (table, key, b""): _dialog_state(body)
         if table == DIALOGS
@@ -74,7 +74,7 @@ def _dialog_state(body: bytes) -> State:
         certainty_of_call_answer(body),
         # an answered call ends leg by leg
         0 if certainty_of_call_answer(body) else certainty_of_call_end(body),
-        rank_by_cdr_write_state(body),
+        cdr_write_progress(body),
         version,
         owner,
     )

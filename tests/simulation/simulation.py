@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from proxy.cluster.backlog import decode_backlog_entries
-from proxy.cluster.frames import Frame
+from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
@@ -164,16 +164,16 @@ class Simulation:
             cluster._frame_handlers[kind] = self._wrap_handler(node, kind, handler)
 
     def _wrap_handler(
-        self, node: Node, kind: int, handler: Callable[[PeerLink, Frame, int, int], None]
-    ) -> Callable[[PeerLink, Frame, int, int], None]:
+        self, node: Node, kind: int, handler: Callable[[PeerLink, ClusterFrame, int, int], None]
+    ) -> Callable[[PeerLink, ClusterFrame, int, int], None]:
         invariants = self.invariants
         anti_entropy = node.cluster.anti_entropy
 
-        def call(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+        def call(link: PeerLink, frame: ClusterFrame, now: int, wall: int) -> None:
             invariants.on_peer_frame(node, frame.sender_node_id, frame.sender_start_epoch)
             handler(link, frame, now, wall)
 
-        def call_data(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+        def call_data(link: PeerLink, frame: ClusterFrame, now: int, wall: int) -> None:
             receiver = link.receiver
             before = receiver.applied_change_position
             call(link, frame, now, wall)
@@ -186,7 +186,7 @@ class Simulation:
                     receiver.applied_change_position,
                 )
 
-        def call_end(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+        def call_end(link: PeerLink, frame: ClusterFrame, now: int, wall: int) -> None:
             snapshot = anti_entropy.incoming_snapshot
             snapshot_count = node.cluster.outbox.counters["snapshots"]
             call(link, frame, now, wall)

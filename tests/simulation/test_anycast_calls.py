@@ -15,7 +15,7 @@ import pytest
 from proxy.api.request import Policy, Request
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
-from proxy.dialog.record import packed_dialog_count_increment
+from proxy.dialog.record import dialog_counter_increment
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -77,7 +77,7 @@ class Node:
             if body is not None:
                 due, units = (
                     get_u32(body, NEXT_TIMER_CHECK_AT_S_OFFSET),
-                    packed_dialog_count_increment(body[STATE_OFFSET]),
+                    dialog_counter_increment(body[STATE_OFFSET]),
                 )
                 assert self.table.commit(key, commit_stamp, body, due, units)
 

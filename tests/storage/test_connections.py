@@ -19,7 +19,7 @@ from loadtests.databases.postgresql import PostgreSql
 from loadtests.databases.subscribers import insert_users
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.reliability.outage import OutageRun, run_server_and_check
+from loadtests.reliability.outage import DatabaseOutageTest, run_server_and_check
 from proxy.storage import schema
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -197,7 +197,7 @@ def test_registrations_and_calls_continue_during_database_outage(mariadb, tmp_pa
     url = mariadb.url("outage_run")
     create_tables(url)
     insert_users(mariadb, 30, "outage_run")
-    run = OutageRun(tmp_path, mariadb, [url], 30, "outage_run")
+    run = DatabaseOutageTest(tmp_path, mariadb, [url], 30, "outage_run")
     with run_server_and_check(run):
         run.measure_traffic_latency("before", 2)
         mariadb.signal(signal.SIGKILL)

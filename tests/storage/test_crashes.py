@@ -11,7 +11,7 @@ from sqlalchemy.engine import make_url
 
 from loadtests.databases.mariadb import USER
 from loadtests.nodes.servers import wait_for, wait_until
-from loadtests.phones.wire import Packet, build_register
+from loadtests.phones.wire import ReceivedSipMessage, build_register
 from tests.support.storage.confirmed_users import confirmed_users
 from workers.storage.database import make_engine
 from workers.storage.setup import create_tables
@@ -46,7 +46,7 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
         else:
             sql_server.signal(signal.SIGKILL)
         while (data := phone.receive_raw(0.3)) is not None:
-            confirmed |= confirmed_users(Packet(data))
+            confirmed |= confirmed_users(ReceivedSipMessage(data))
         if kill_number % 2:
             node.start()
         else:

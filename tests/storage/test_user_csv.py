@@ -17,7 +17,7 @@ from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
 from tests.storage.conftest import only_on
 from workers.cli.command_line import run_command
-from workers.provisioning.spreadsheet import Sheet, write_csv
+from workers.provisioning.spreadsheet import CsvFileReader, write_csv
 from workers.storage.subscribers import ROWS_PER_STATEMENT
 
 HEADER = "username,domain,password\n"
@@ -197,7 +197,7 @@ def test_written_cell_is_no_formula_and_reads_back(cell):
     file = io.StringIO()
     write_csv(file, [["username", "password"], ["x", cell]])
     assert not re.search(r'[;\t]"? *[=+\-@]|^x,"? *[=+\-@\t]', file.getvalue(), re.MULTILINE)
-    (record,) = Sheet(file.getvalue().encode(), ("username", "password")).records()
+    (record,) = CsvFileReader(file.getvalue().encode(), ("username", "password")).records()
     assert record.cells["password"] == cell
 
 

@@ -12,7 +12,7 @@ from sqlalchemy import Engine, text
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import StorageNode
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
-from loadtests.phones.wire import Packet, build_register
+from loadtests.phones.wire import ReceivedSipMessage, build_register
 from tests.storage.conftest import Rows, only_on
 from workers.storage.row_writer import SQL_PARAMETER_NAMES_FOR_REFRESH, BulkContactRefresher
 
@@ -153,7 +153,9 @@ def test_sql_only_without_database_responds_503(tmp_path, make_node, make_phone)
     phone = make_phone(node.start())
     assert phone.try_register("alice") == 503
     phone.send(phone.build_invite("alice"))
-    statuses = [Packet(phone.receive_raw(WAIT_TIMEOUT_S) or b"").status for _ in range(2)]
+    statuses = [
+        ReceivedSipMessage(phone.receive_raw(WAIT_TIMEOUT_S) or b"").status for _ in range(2)
+    ]
     assert statuses in ([100, 503], [503, 503]), (
         "a 100 if the lookup is slow; the 503 is retransmitted"
     )

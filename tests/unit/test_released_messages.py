@@ -13,7 +13,7 @@ from zlib import crc32
 
 import pytest
 
-from proxy.cluster.frames import Frame, encode_frame, encode_records
+from proxy.cluster.frames import ClusterFrame, encode_frame, encode_records
 from proxy.cluster.messages import FrameKind
 from proxy.dialog.states import DialogState, EndReason
 from proxy.limits import counters, measures
@@ -100,7 +100,7 @@ def test_cluster_messages_keep_their_encoding(message: Any) -> None:
 
 def test_frames_and_storage_queries_keep_their_encoding() -> None:
     body = encode_records(b"head", [(1, b"key", b"body")])
-    assert encode_frame(Frame(3, 1, 1, 2, 9, 17, body)) == bytes.fromhex(
+    assert encode_frame(ClusterFrame(3, 1, 1, 2, 9, 17, body)) == bytes.fromhex(
         "53500103 2c00 0100 0100 0200 0000 0000 1b000000 0900000000000000 1100000000000000"
         "d302991f cebd4104 68656164 01000000 13000000 0100 0300 04000000 6b6579 626f6479"
     )

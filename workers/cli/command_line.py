@@ -441,7 +441,7 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
     The columns are username, domain, and password or ha1. If any row is invalid, nothing changes.
     """
     from workers.provisioning.user_csv import UserImport
-    from workers.storage.subscribers import WriteOutcome
+    from workers.storage.subscribers import SubscriberWriteResult
 
     settings = _load_config_file(config)
     _first_sql_url(settings)
@@ -461,12 +461,12 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
             except SipherdError as error:
                 raise SipherdError(f"nothing was imported into {database}: {error}") from None
             written_users.update(
-                user for user in outcomes if outcomes[user] != WriteOutcome.UNCHANGED
+                user for user in outcomes if outcomes[user] != SubscriberWriteResult.UNCHANGED
             )
             results = list(outcomes.values())
             counts = (
                 f"{results.count(write_outcome)} {write_outcome.value}"
-                for write_outcome in WriteOutcome
+                for write_outcome in SubscriberWriteResult
             )
             print(f"{database}: {', '.join(counts)}.")
     finally:  # even if a later database is unreachable

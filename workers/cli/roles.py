@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from workers import clusterer, storage
-from workers.runtime.child import ChildSpec
+from workers.runtime.child import ChildProcessSpec
 from workers.settings.sections import Config
 from workers.system.stream_listeners import stream_endpoints
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
@@ -15,7 +15,7 @@ _CLUSTERER_SHUTDOWN_GRACE_S = 4.0  # the last changes must be replicated to othe
 _MAX_COMMAND_DURATION_S = 30.0  # ds_reload waits for a read that began after it
 
 
-def build_child_specs(config: Config) -> list[ChildSpec]:
+def build_child_specs(config: Config) -> list[ChildProcessSpec]:
     """Return the specifications of all child processes that the supervisor starts on this node.
 
     The SIP workers come last, so that more of them can be added without changing the position of
@@ -25,28 +25,28 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
     optional_specs = []
     if config.needs_lookup_process:
         optional_specs.append(
-            ChildSpec("lookups", "workers.lookups.process", shutdown_grace_s=grace_s)
+            ChildProcessSpec("lookups", "workers.lookups.process", shutdown_grace_s=grace_s)
         )
     if config.needs_storage_process:
         storage_grace_s = grace_s + _STORAGE_SHUTDOWN_GRACE_S
         optional_specs.append(
-            ChildSpec(
+            ChildProcessSpec(
                 "storage", storage.run, shutdown_grace_s=storage_grace_s, starts_before_workers=True
             )
         )
     if config.dialog.enabled:
         optional_specs.append(
-            ChildSpec("notifier", "workers.notifier.process", shutdown_grace_s=grace_s)
+            ChildProcessSpec("notifier", "workers.notifier.process", shutdown_grace_s=grace_s)
         )
     if config.cluster.is_clustering_enabled:
         optional_specs.append(
-            ChildSpec(
+            ChildProcessSpec(
                 "clusterer", clusterer.run, shutdown_grace_s=grace_s + _CLUSTERER_SHUTDOWN_GRACE_S
             )
         )
     if stream_endpoints(config):
         optional_specs.append(
-            ChildSpec(
+            ChildProcessSpec(
                 STREAMS_PROCESS_ROLE_NAME,
                 "workers.streams.process",
                 process_count=config.streams.processes,
@@ -55,15 +55,15 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
         )
     return [
         *optional_specs,
-        ChildSpec("timekeeper", "workers.timekeeper.process", shutdown_grace_s=grace_s),
-        ChildSpec("tracer", "workers.tracer.process", shutdown_grace_s=grace_s),
-        ChildSpec(
+        ChildProcessSpec("timekeeper", "workers.timekeeper.process", shutdown_grace_s=grace_s),
+        ChildProcessSpec("tracer", "workers.tracer.process", shutdown_grace_s=grace_s),
+        ChildProcessSpec(
             "control",
             "workers.control.process",
             shutdown_grace_s=grace_s,
             upgrade_grace_s=_MAX_COMMAND_DURATION_S,
         ),
-        ChildSpec(
+        ChildProcessSpec(
             "udp worker",
             "workers.udp.process",
             process_count=config.workers.udp,

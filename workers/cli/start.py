@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from workers.cli.roles import build_child_specs
-from workers.runtime.child import ChildSpec, set_process_title
+from workers.runtime.child import ChildProcessSpec, set_process_title
 from workers.settings.file import load_config
 from workers.settings.policy_script import run_script
 from workers.settings.sections import Config
@@ -54,7 +54,7 @@ def start_server(config: Config) -> int:
     return run_supervisor(config, build_child_specs(config))
 
 
-def run_supervisor(config: Config, specs: list[ChildSpec]) -> int:
+def run_supervisor(config: Config, specs: list[ChildProcessSpec]) -> int:
     """Run the supervisor and return its exit status. `specs` describes the child processes that it
     must start.
     """
@@ -116,7 +116,7 @@ def _supervise(resources: SupervisorResources, children: ChildProcesses) -> int:
     return Supervisor(children, resources, RealSystemCalls(poller)).run()
 
 
-def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState) -> int:
+def _dry_run_upgrade(config: Config, specs: list[ChildProcessSpec], state: UpgradeState) -> int:
     """Test whether this sipherd version could replace the running server in a live upgrade.
 
     The state that the running server passed on (`state`) is adopted, and the policy is loaded and

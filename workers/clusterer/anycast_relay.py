@@ -19,12 +19,12 @@ from workers.system.wakeups import wake_inbox_owner
 
 if TYPE_CHECKING:
     from proxy.cluster.cluster import Cluster
-    from proxy.cluster.frames import Frame
+    from proxy.cluster.frames import ClusterFrame
     from proxy.cluster.link import PeerLink
     from workers.runtime.child import ChildProcessContext
 
 
-class AnycastRelay:
+class AnycastForwarder:
     """Relays SIP messages between this node's workers and peers with the same anycast address."""
 
     def __init__(self, process_context: ChildProcessContext, clusters: dict[int, Cluster]) -> None:
@@ -41,11 +41,13 @@ class AnycastRelay:
             FrameKind.ANYCAST_DATAGRAM_COPY, self._on_broadcast_sip_message
         )
 
-    def _on_relayed_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_relayed_frame(
+        self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int
+    ) -> None:
         self._deliver_to_local_worker(AnycastDatagram.decode(frame.body))
 
     def _on_broadcast_sip_message(
-        self, link: PeerLink, frame: Frame, _now: int, _wall: int
+        self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int
     ) -> None:
         message = (
             bytes((ANYCAST_BROADCAST_MESSAGE_TYPE,))

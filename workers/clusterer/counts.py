@@ -85,7 +85,7 @@ class ClusterCountExchange:
         if self._local_profile_counts is not None:
             self._publish_profile_counts(self._local_profile_counts)
 
-    def apply_peer_counts(self, now: int, wall: int) -> bool:
+    def apply_counts_from_peers(self, now: int, wall: int) -> bool:
         """Store the peers' dialog profile and rate-limit counts where the workers can read them.
 
         Return True if more received counts are waiting to be stored.
@@ -199,9 +199,9 @@ class ClusterCountExchange:
         if key.partition(b"\0")[0] not in self._profile_names:
             return
         try:
-            can_store = profile_counts.can_store_peer_count(
+            can_store = profile_counts.can_store_count_from_peer(
                 key
-            ) and profile_counts.profile_table.store_peer_count(
+            ) and profile_counts.profile_table.store_count_from_peer(
                 key, node, _PLACEHOLDER_PEER_START_EPOCH, count, expires_at, now_s
             )
         except ShmError:  # the peer sends the count again
@@ -228,7 +228,7 @@ class LocalDialogProfileCounts:
         # the published counts covered all calls at the last poll
         self._was_active_for_all_calls = active_call_counter is None
 
-    def can_store_peer_count(self, key: bytes) -> bool:
+    def can_store_count_from_peer(self, key: bytes) -> bool:
         """Return True if the profile table has room for a peer's count of this profile value.
 
         Part of the table is reserved for local calls.

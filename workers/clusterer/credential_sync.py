@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.frames import Frame
+from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.errors import BadClusterFrame
@@ -93,7 +93,9 @@ class CredentialCacheInvalidator:
             cluster.outbox.send_frame(link, kind, 0, body)
         return len(routes)
 
-    def _on_invalidation_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_invalidation_frame(
+        self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int
+    ) -> None:
         if frame.body not in self._recently_applied_invalidations:
             apply_credential_invalidation(
                 self._cluster_topology.process_context, _decode_invalidation(frame.body)
@@ -101,7 +103,7 @@ class CredentialCacheInvalidator:
             self._recently_applied_invalidations.append(frame.body)
         self._transmit(FrameKind.DROP_CREDENTIALS_ACK, frame.body, {link.peer_node_id})
 
-    def _on_ack(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_ack(self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         if pending := self._pending_invalidations.get(frame.body):
             pending.peers.discard(link.peer_node_id)
 

@@ -3,7 +3,7 @@ cimport cython
 from proxy.dialog.fields cimport list_profile_keys
 from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.record cimport (
-    packed_dialog_count_increment, is_record_well_formed, read_dialog_id, read_dialog_string,
+    dialog_counter_increment, is_record_well_formed, read_dialog_id, read_dialog_string,
 )
 from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte

@@ -22,8 +22,8 @@ from proxy.dialog.layout import (
 from proxy.dialog.peer_sync import is_stale_peer_call, make_stale_call_tombstone
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import (
+    dialog_counter_increment,
     is_record_well_formed,
-    packed_dialog_count_increment,
     read_dialog_id,
     read_dialog_string,
 )
@@ -88,7 +88,7 @@ class DialogReplicationAdapter(ReplicationAdapter):
         one.
         """
         next_check_at = get_u32(body, NEXT_TIMER_CHECK_AT_S_OFFSET)
-        gauge_increment = packed_dialog_count_increment(body[STATE_OFFSET])
+        gauge_increment = dialog_counter_increment(body[STATE_OFFSET])
         if payload is None and get_u32(body, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL:
             next_check_at = 0  # the timekeeper applies it
         elif payload is None and self._is_stale_call(key, body):

@@ -106,7 +106,7 @@ class GatewayChannelCounters:
         channels_elsewhere = COUNT_WHEN_QUOTA_IS_FULL - min(quota, UNLIMITED_QUOTA)
         now = int(time.time())
         try:
-            self._profile_table.store_peer_count(
+            self._profile_table.store_count_from_peer(
                 gateway_quota_key(name),
                 OTHER_NODES_PLACEHOLDER_NODE_ID,
                 1,

@@ -12,7 +12,7 @@ from typing import Final
 import orjson
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.frames import Frame
+from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from workers.clusterer.topology import ClusterTopology
@@ -109,7 +109,7 @@ class NodeHealthExchange:
     def _subscribe_to_health_frames(self, cluster: Cluster) -> None:
         cluster.register_frame_handler(FrameKind.HEALTH, self._on_health_frame)
 
-    def _on_health_frame(self, link: PeerLink, frame: Frame, now: int, _wall: int) -> None:
+    def _on_health_frame(self, link: PeerLink, frame: ClusterFrame, now: int, _wall: int) -> None:
         if frame.body:
             self._severity_and_expiry_by_peer[link.peer_node_id] = (
                 frame.body[0],

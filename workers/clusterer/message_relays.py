@@ -6,7 +6,7 @@ from collections import deque
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.frames import Frame
+from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
@@ -26,7 +26,7 @@ MAX_QUEUED_HISTORY_EVENTS: Final = 10_000
 _HISTORY_EVENTS_PER_BATCH: Final = 100
 
 
-class ProvisioningSyncRelay:
+class ProvisioningSyncForwarder:
     """Relays provisioning replication messages between the storage processes of the nodes.
 
     The messages concern provisioned database rows, such as users, domains and gateways.
@@ -41,7 +41,7 @@ class ProvisioningSyncRelay:
         if self._is_row_replication_enabled:
             cluster.register_frame_handler(FrameKind.PROVISIONED_ROWS, self._on_rows_frame)
 
-    def _on_rows_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_rows_frame(self, link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         """Pass a peer's message about provisioned database rows to this node's storage process.
 
         The message arrives in a PROVISIONED_ROWS frame. If it is dropped here, it is requested
@@ -69,7 +69,7 @@ class ProvisioningSyncRelay:
         return True
 
 
-class HistoryEventRelay:
+class HistoryEventForwarder:
     """Relays history events between the nodes, so that the history survives a failover.
 
     Events wait in a bounded queue while no peer is reachable. A node that was down misses the
@@ -89,10 +89,12 @@ class HistoryEventRelay:
         cluster.register_frame_handler(FrameKind.HISTORY_EVENT, self._on_event_frame)
         cluster.register_frame_handler(FrameKind.HISTORY_EVENT_BATCH, self._on_event_batch_frame)
 
-    def _on_event_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_event_frame(self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int) -> None:
         self._queue_for_history([frame.body])
 
-    def _on_event_batch_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_event_batch_frame(
+        self, _link: PeerLink, frame: ClusterFrame, _now: int, _wall: int
+    ) -> None:
         self._queue_for_history(split_events(frame.body))
 
     def _queue_for_history(self, bodies: list[bytes]) -> None:

@@ -59,7 +59,7 @@ class ClusterCommandExecutor:
 
     def on_message(self, message: bytes) -> None:
         """Handle a message that another local process has sent to the clusterer. An operator
-        command is executed. Any other message is passed to `AnycastRelay`, which forwards SIP
+        command is executed. Any other message is passed to `AnycastForwarder`, which forwards SIP
         messages to other nodes.
         """
         if message[:1] != bytes((InternalMessage.CLUSTER_COMMAND,)):

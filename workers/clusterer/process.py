@@ -19,7 +19,7 @@ from workers.clusterer.counts import ClusterCountExchange
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
 from workers.clusterer.database_nodes import NodeListLoader
 from workers.clusterer.dialog_peers import DialogPeerStatePublisher
-from workers.clusterer.message_relays import HistoryEventRelay, ProvisioningSyncRelay
+from workers.clusterer.message_relays import HistoryEventForwarder, ProvisioningSyncForwarder
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.poller import ZmqEpollPoller
@@ -126,8 +126,8 @@ class ClustererProcess:
         self.cluster_topology = ClusterTopology(
             process_context, self.bus, self.state_kept_across_restarts, self.request_immediate_tick
         )
-        self.relay_for_provisioning_messages = ProvisioningSyncRelay(self.cluster_topology)
-        self.relay_for_history_events = HistoryEventRelay(self.cluster_topology)
+        self.relay_for_provisioning_messages = ProvisioningSyncForwarder(self.cluster_topology)
+        self.relay_for_history_events = HistoryEventForwarder(self.cluster_topology)
         self.credential_invalidator = CredentialCacheInvalidator(self.cluster_topology)
         self.publisher_of_dialog_sync_state = DialogPeerStatePublisher(self.cluster_topology)
         self.clusters_by_id, self.replicated_table_stores = (
@@ -371,7 +371,7 @@ class ClustererProcess:
                 now + DEFAULT_CLUSTER_TIMERS.changed_limit_counts_interval_ms
             )
             self.syncer_of_profile_and_rate_counts.publish_local_counts(now)
-        has_more = self.syncer_of_profile_and_rate_counts.apply_peer_counts(now, wall)
+        has_more = self.syncer_of_profile_and_rate_counts.apply_counts_from_peers(now, wall)
         due_at = min(
             (cluster.tick(now, wall) for cluster in self.clusters_by_id.values()),
             default=now + _IDLE_TICK_INTERVAL_MS,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import ReplicatedRecord
-from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs
+from proxy.cluster.store import CHANGES_LOST_SENTINEL, RecordExpiryCutoffs
 from proxy.errors import LockTimeout
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import (
@@ -155,7 +155,7 @@ class ReplicatedTableStore:
         return 0
 
     def merge_peer_record(
-        self, table: int, key: bytes, body: bytes, cutoffs: ExpiryCutoffs
+        self, table: int, key: bytes, body: bytes, cutoffs: RecordExpiryCutoffs
     ) -> bytes | None:
         """Merge a record received from a peer (`body`) into the local record `key` of the table
         with the ID `table`. `cutoffs` says which data counts as expired. Return the merged record,

@@ -8,7 +8,7 @@ from dataclasses import replace
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.anycast_relay import AnycastRelay
+from workers.clusterer.anycast_relay import AnycastForwarder
 from workers.clusterer.bus import ClusterBus
 from workers.clusterer.gateway_quotas import GatewayChannelCounters
 from workers.clusterer.nodes import ClusterNode, node_failure_timeout_ms
@@ -53,7 +53,7 @@ class ClusterTopology:
         self.peer_public_keys = dict(process_context.config.cluster.peer_keys)
         # (cluster, node) pairs disabled by an operator
         self.disabled_nodes: set[tuple[int, int]] = set()
-        self.anycast_relay = AnycastRelay(process_context, self.clusters)
+        self.anycast_relay = AnycastForwarder(process_context, self.clusters)
         if process_context.config.cluster.anycast:
             self.cluster_created_callbacks.append(self.anycast_relay.register_frame_handlers)
         self.last_tick_at = 0  # time of the clusters' last tick

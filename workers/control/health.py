@@ -22,7 +22,7 @@ from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.runtime.impairments import (
     STATUS_KEY_FOR_HEALTHIER_NODE_ID,
-    Impairment,
+    NodeImpairment,
     list_impairments,
 )
 from workers.system.clocks import monotonic_ms, wall_ms
@@ -71,7 +71,7 @@ class HealthCheckResult(NamedTuple):
 
     status: HealthStatus
     reason: str
-    impairments: tuple[Impairment, ...] = ()
+    impairments: tuple[NodeImpairment, ...] = ()
 
     @property
     def is_serving(self) -> bool:

@@ -40,7 +40,7 @@ _WOULD_BLOCK_ERRORS: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWant
 ResponseCallback = Callable[[int, bytes, Exception | None], None]
 
 
-class Origin(NamedTuple):
+class HttpOrigin(NamedTuple):
     """A web server's host and port, and the headers that are sent with every request to it."""
 
     host: str
@@ -54,7 +54,7 @@ class HttpExchange:
 
     def __init__(
         self,
-        origin: Origin,
+        origin: HttpOrigin,
         request: bytes,
         callback: ResponseCallback,
         deadline: float,
@@ -81,7 +81,7 @@ class HttpExchange:
 class HttpConnection:
     """A connection to a web server, which carries one HTTP request and response at a time."""
 
-    def __init__(self, client: HttpClient, origin: Origin, sock: socket.socket) -> None:
+    def __init__(self, client: HttpClient, origin: HttpOrigin, sock: socket.socket) -> None:
         self.client = client
         self.origin = origin
         self.sock = sock
@@ -190,7 +190,7 @@ class HttpClient:
         self._timer: asyncio.TimerHandle | None = None  # for the earliest deadline
         self._timeout_check_at = inf
         # in the order in which they became idle
-        self._idle_connections: dict[Origin, list[HttpConnection]] = {}
+        self._idle_connections: dict[HttpOrigin, list[HttpConnection]] = {}
         self._idle_connection_count = 0
 
     def request(
@@ -316,7 +316,7 @@ def _send_close_notify(sock: ssl.SSLSocket) -> None:
         sock.unwrap()
 
 
-def build_request(url: str, body: bytes | None, content_type: str) -> tuple[Origin, bytes]:
+def build_request(url: str, body: bytes | None, content_type: str) -> tuple[HttpOrigin, bytes]:
     """Build an HTTP GET or POST, and return its origin server and its bytes. Raise ValueError if
     the URL or content type is invalid.
     """
@@ -338,7 +338,7 @@ def _percent_encode(match: re.Match[str]) -> str:
 
 
 @lru_cache(maxsize=MAX_CACHED_ADDRESSES)
-def _parse_origin(text: str) -> Origin:
+def _parse_origin(text: str) -> HttpOrigin:
     """Parse the part of a URL before the path, such as `https://user:password@host:8443`. A user
     and password become an Authorization header for Basic authentication.
     """
@@ -355,4 +355,4 @@ def _parse_origin(text: str) -> Origin:
     if url.username or url.password:
         credentials = unquote_to_bytes(f"{url.username}:{url.password or ''}")
         headers += f"Authorization: Basic {b64encode(credentials).decode()}\r\n"
-    return Origin(host, port, uses_tls, headers)
+    return HttpOrigin(host, port, uses_tls, headers)

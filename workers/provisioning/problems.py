@@ -21,7 +21,7 @@ _REASON_BY_ERROR_TYPE: Final = {
 FieldPath = tuple[str | int, ...]
 
 
-class Problem(Exception):
+class ApiProblem(Exception):
     """A rejected request. `errors` holds the path of each invalid field and the reason."""
 
     def __init__(
@@ -44,21 +44,21 @@ class Problem(Exception):
         }
 
 
-def invalid_value_problem(path: FieldPath, reason: str) -> Problem:
+def invalid_value_problem(path: FieldPath, reason: str) -> ApiProblem:
     """Return a 422 error for a request value that is invalid regardless of the database's
     contents.
     """
-    return Problem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=[(path, reason)])
+    return ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=[(path, reason)])
 
 
-def conflict_problem(path: FieldPath, reason: str) -> Problem:
+def conflict_problem(path: FieldPath, reason: str) -> ApiProblem:
     """Return an HTTP 409 error for a request value that conflicts with existing data or does not
     fit its database column. `path` locates the field in the request body.
     """
-    return Problem(HTTPStatus.CONFLICT, errors=[(path, reason)])
+    return ApiProblem(HTTPStatus.CONFLICT, errors=[(path, reason)])
 
 
-def problem_from_validation_error(error: ValidationError) -> Problem:
+def problem_from_validation_error(error: ValidationError) -> ApiProblem:
     """Convert a pydantic validation error to an HTTP 422 error of the provisioning API. The invalid
     values are left out, because they may be passwords.
     """
@@ -69,7 +69,7 @@ def problem_from_validation_error(error: ValidationError) -> Problem:
         )
         for item in error.errors(include_input=False)
     ]
-    return Problem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors)
+    return ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors)
 
 
 def _format_field_path(path: Sequence[str | int]) -> str:

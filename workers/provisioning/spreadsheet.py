@@ -41,7 +41,7 @@ class CsvRow(NamedTuple):
     has_extra_cells: bool
 
 
-class Sheet:
+class CsvFileReader:
     """A CSV file with a header row, from which only the given `columns` are read.
 
     The first of `columns` is mandatory. Raises SipherdError if the file is not text or has no

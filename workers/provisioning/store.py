@@ -50,7 +50,7 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
     """Base class that reads and writes one kind of provisioning API record, such as users, within
     one database transaction.
 
-    The methods raise `Problem` to reject a request, which rolls the transaction back.
+    The methods raise `ApiProblem` to reject a request, which rolls the transaction back.
     """
 
     table_name: ClassVar[str]

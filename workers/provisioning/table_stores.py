@@ -34,8 +34,8 @@ from workers.provisioning.models import (
     Rule,
 )
 from workers.provisioning.problems import (
+    ApiProblem,
     FieldPath,
-    Problem,
     conflict_problem,
     invalid_value_problem,
 )
@@ -79,7 +79,7 @@ class TableStore(ProvisioningRecordStore[BodyT]):
         no_rows.close()
         if self.column_missing_in_kamailio and self.column_missing_in_kamailio not in self._columns:
             detail = f"Table {self.table_name} does not have the columns of OpenSIPS 3."
-            raise Problem(HTTPStatus.CONFLICT, detail)
+            raise ApiProblem(HTTPStatus.CONFLICT, detail)
         self._table = table(self.table_name, *map(column, self._columns))
         self._rows_by_record_id: defaultdict[str, list[Row]] = defaultdict(list)
         for row in _read_rows(connection, self.table_name):
@@ -178,7 +178,7 @@ class TableStore(ProvisioningRecordStore[BodyT]):
         """Return `row` without the columns that the table lacks because it has another schema
         version.
 
-        Raise a 409 `Problem` if that would discard a non-default value. `path` is the record's
+        Raise a 409 `ApiProblem` if that would discard a non-default value. `path` is the record's
         position in the request body, for the error message.
         """
         for name in row.keys() - self._columns:

@@ -17,7 +17,7 @@ from proxy.errors import SipherdError
 from proxy.registrar.domains import Domains, normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import HOST_REGEX
-from workers.provisioning.spreadsheet import CsvRow, Sheet, write_csv
+from workers.provisioning.spreadsheet import CsvFileReader, CsvRow, write_csv
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, build_domains_query, row_to_fields
@@ -25,9 +25,9 @@ from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import (
     DIGEST_HEX_LENGTH_BY_COLUMN,
     MAX_NAME_CHARS,
+    SubscriberWrite,
+    SubscriberWriteResult,
     UserRejected,
-    UserWrite,
-    WriteOutcome,
 )
 
 _USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN)
@@ -78,8 +78,8 @@ class UserImport:
         # the lines that each warning applies to
         self._line_numbers_by_warning: dict[str, list[int]] = {}
         self._line_number_by_user: dict[tuple[str, str], int] = {}
-        self._users: dict[tuple[str, str], UserWrite] = {}
-        self._csv_sheet = Sheet(data, _USER_CSV_COLUMNS, encoding)
+        self._users: dict[tuple[str, str], SubscriberWrite] = {}
+        self._csv_sheet = CsvFileReader(data, _USER_CSV_COLUMNS, encoding)
         if not {"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*self._csv_sheet.columns}:
             raise SipherdError("the header has no column password or ha1")
         run_in_db_transaction(config.storage.sql_urls[0], self._read_domains_and_domainless_users)
@@ -111,14 +111,14 @@ class UserImport:
             warnings.append(f"{omitted:,} more domains are not served")
         return warnings
 
-    def write_to_database(self, url: str) -> dict[tuple[str, str], WriteOutcome]:
+    def write_to_database(self, url: str) -> dict[tuple[str, str], SubscriberWriteResult]:
         """Write all imported users to the database at `url` in one transaction.
 
-        Return the `WriteOutcome` of each user, by (username, domain). If a user is rejected, raise
-        a SipherdError with the CSV line number.
+        Return the `SubscriberWriteResult` of each user, by (username, domain). If a user is
+        rejected, raise a SipherdError with the CSV line number.
         """
         users = list(self._users.values())
-        outcomes: list[WriteOutcome] = []
+        outcomes: list[SubscriberWriteResult] = []
 
         def show_progress(done: int, total: int) -> None:
             self._progress.show("Writing users", done, total)
@@ -221,9 +221,9 @@ class UserImport:
             reason = "the username contains a space, quote or control character"
             raise SipherdError(reason) from None
 
-    def _parse_credentials(self, record: CsvRow, name: str, domain: str) -> UserWrite:
-        """Return the `UserWrite` for the user `name`@`domain`, with the credentials from the CSV
-        row `record`.
+    def _parse_credentials(self, record: CsvRow, name: str, domain: str) -> SubscriberWrite:
+        """Return the `SubscriberWrite` for the user `name`@`domain`, with the credentials from the
+        CSV row `record`.
 
         The password column is used if it is filled, and otherwise the hash columns such as `ha1`.
         Raise SipherdError if the credentials are missing or invalid.
@@ -244,7 +244,7 @@ class UserImport:
             if (value := record.cells.get(column, "").strip().lower())
         }
         if hashes == {"ha1": _NO_CREDENTIALS_CELL_VALUE}:
-            return UserWrite(
+            return SubscriberWrite(
                 name, domain, dict.fromkeys(("password", *DIGEST_HEX_LENGTH_BY_COLUMN), "")
             )
         if not hashes:
@@ -254,7 +254,7 @@ class UserImport:
                 raise SipherdError(
                     f"{column} must have {DIGEST_HEX_LENGTH_BY_COLUMN[column]} hexadecimal digits"
                 )
-        return UserWrite(name, domain, hashes)
+        return SubscriberWrite(name, domain, hashes)
 
     def _add_warning(self, text: str, record: CsvRow) -> None:
         self._line_numbers_by_warning.setdefault(text, []).append(record.line_number)

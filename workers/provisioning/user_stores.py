@@ -23,7 +23,7 @@ from workers.provisioning.store import (
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition
-from workers.storage.subscribers import UserRejected, UserWrite, WriteOutcome
+from workers.storage.subscribers import SubscriberWrite, SubscriberWriteResult, UserRejected
 
 DIGEST_ALGORITHM_BY_COLUMN: Final = {
     "ha1": "MD5",
@@ -122,7 +122,7 @@ class UserStore(ProvisioningRecordStore[User]):
         self.changed_records.changed_users_and_aliases.update(
             (user.name, user.domain) for user in users
         )
-        return outcomes.count(WriteOutcome.ADDED)
+        return outcomes.count(SubscriberWriteResult.ADDED)
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete the user with the id `record_id`, and that user's aliases.
@@ -140,7 +140,7 @@ class UserStore(ProvisioningRecordStore[User]):
         self.changed_records.changed_users_and_aliases.update(aliases)
         return True
 
-    def _build_user_write(self, entry: RecordToWrite[User]) -> UserWrite:
+    def _build_user_write(self, entry: RecordToWrite[User]) -> SubscriberWrite:
         name, domain = _split_user_id(entry.id)
         body, auth = entry.body, self.config.auth
         if body.password and body.ha1:
@@ -148,7 +148,7 @@ class UserStore(ProvisioningRecordStore[User]):
                 (*entry.location_in_batch, "ha1"), "give either password or ha1, not both"
             )
         if not body.password:
-            return UserWrite(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
+            return SubscriberWrite(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
         try:
             return subscribers.build_password_write(
                 name, domain, auth.realm or domain, body.password, auth.calculate_ha1

@@ -18,7 +18,7 @@ from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from workers.settings.sections import Config
 from workers.system.priority import yield_cpu
-from workers.system.wakeups import WakerOfChangeRingReaders
+from workers.system.wakeups import ChangeReaderWaker
 
 if TYPE_CHECKING:
     from proxy.sip.address import Address
@@ -101,7 +101,7 @@ class ChildProcessContext:
     inbox_eventfds: list[int]  # one per worker index
     eventfds_of_change_readers: list[int]  # one per reader of the change ring
     # to be woken after a change, before this process sleeps
-    waker_for_table_change_readers: WakerOfChangeRingReaders
+    waker_for_table_change_readers: ChangeReaderWaker
     wakeup_fd: int  # eventfd that wakes this process from a long sleep (wakeups.py)
     # time of the previous process's last heartbeat; 0 if there was none
     predecessor_last_heartbeat_at: float
@@ -126,7 +126,7 @@ class ChildProcessContext:
             setattr(self, name, value)
         self._on_ready_callback: Callable[[], object] | None = ready
         self._heartbeat_writer = self.tables.process_table.record_heartbeat
-        self.waker_for_table_change_readers = WakerOfChangeRingReaders(
+        self.waker_for_table_change_readers = ChangeReaderWaker(
             self.tables.change_ring, getattr(self, "eventfds_of_change_readers", [])
         )
         self._config_reload_applier = ConfigReloadApplier(
@@ -158,7 +158,7 @@ class ChildProcessContext:
         if self._on_ready_callback is not None:
             self._on_ready_callback()
             self._on_ready_callback = None
-        self._config_reload_applier.prepare_or_apply_pending_reload(self)
+        self._config_reload_applier.process_pending_reload(self)
 
     def heartbeat_without_reload(self) -> None:
         """Update the heartbeat without applying a pending reload."""
@@ -184,7 +184,7 @@ class ChildProcessContext:
 
 
 @dataclass(frozen=True, slots=True)
-class ChildSpec:
+class ChildProcessSpec:
     """Describes one kind of child process for the supervisor: the function that it runs, how many
     instances to start, and how long each may take to shut down.
     """
@@ -235,7 +235,7 @@ def import_entry_point(module: str, name: str = "run") -> Callable[[ChildProcess
     return function
 
 
-def run_child_entry_point(process_context: ChildProcessContext, spec: ChildSpec) -> int:
+def run_child_entry_point(process_context: ChildProcessContext, spec: ChildProcessSpec) -> int:
     """Run the main function of a child process and return the process's exit code.
 
     An exception is logged and converted to the matching `ExitCode`.
@@ -282,7 +282,7 @@ class ConfigReloadApplier:
         self._reload_commit_callback: ReloadCommitCallback | None = None
         reload_state.set_active_revision(row, reload_state.committed_revision_number)
 
-    def prepare_or_apply_pending_reload(self, process_context: ChildProcessContext) -> None:
+    def process_pending_reload(self, process_context: ChildProcessContext) -> None:
         """Take this process's next step in a configuration reload: prepare for a new configuration
         when the supervisor proposes one, and apply it once the supervisor commits it.
         """

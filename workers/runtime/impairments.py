@@ -43,7 +43,7 @@ SEVERITY_BY_IMPAIRMENT: Final = {
 }
 
 
-class Impairment(NamedTuple):
+class NodeImpairment(NamedTuple):
     """A fault that impairs this node, with its name and an explanation for the operator."""
 
     name: str
@@ -52,7 +52,7 @@ class Impairment(NamedTuple):
 
 def list_impairments(
     storage_status: Mapping[str, Any], conditions: NamedSharedIntegers | None
-) -> tuple[Impairment, ...]:
+) -> tuple[NodeImpairment, ...]:
     """Return the faults that currently impair this node's service, the most severe first.
 
     Args:
@@ -64,11 +64,11 @@ def list_impairments(
     if conditions is not None and (errno := read_health_value(conditions, CDR_FILE_ERRNO_KEY)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
     return tuple(
-        Impairment(name, reasons[name]) for name in SEVERITY_BY_IMPAIRMENT if name in reasons
+        NodeImpairment(name, reasons[name]) for name in SEVERITY_BY_IMPAIRMENT if name in reasons
     )
 
 
-def worst_severity(impairments: Iterable[Impairment]) -> NodeImpairmentSeverity:
+def worst_severity(impairments: Iterable[NodeImpairment]) -> NodeImpairmentSeverity:
     """Return the highest severity among a node's faults."""
     return max(
         (SEVERITY_BY_IMPAIRMENT[impairment.name] for impairment in impairments),

@@ -1,11 +1,11 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
-from proxy.core.pending cimport PendingResult
+from proxy.core.pending cimport AsyncOperation
 from workers.runtime.mailbox cimport push_and_wake
 
 @cython.final
 cdef class InFlightStorageQuery:
-    cdef PendingResult result_future
+    cdef AsyncOperation result_future
     cdef list rows
     cdef double expires_at
 
@@ -18,8 +18,8 @@ cdef class StorageClient:
     cdef readonly long long last_query_id
     cdef readonly dict in_flight_queries
     @cython.locals(message=bytes)
-    cpdef query(self, object kind, list fields, PendingResult pending, double seconds=*)
-    cpdef enqueue_query(self, bytes message, PendingResult pending)
+    cpdef query(self, object kind, list fields, AsyncOperation pending, double seconds=*)
+    cpdef enqueue_query(self, bytes message, AsyncOperation pending)
     @cython.locals(in_flight=InFlightStorageQuery)
     cpdef on_result_part(self, bytes data)
     @cython.locals(in_flight=InFlightStorageQuery)

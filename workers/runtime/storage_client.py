@@ -1,6 +1,6 @@
 """A worker's non-blocking client for database queries, which the storage process runs.
 
-Each query has an ID and a future (`PendingResult`) that receives its result. The result arrives in
+Each query has an ID and a future (`AsyncOperation`) that receives its result. The result arrives in
 one or more messages in the worker's inbox.
 
 A future can be completed twice. On a timeout it receives `TIMED_OUT`. If the real result arrives
@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE, LOCATION_TABLE_ID
 from proxy.storage.queries import (
@@ -50,7 +50,7 @@ class StorageResult(NamedTuple):
 class InFlightStorageQuery:
     """A storage query that has been sent, with the result rows received so far."""
 
-    def __init__(self, result_future: PendingResult, expires_at: float) -> None:
+    def __init__(self, result_future: AsyncOperation, expires_at: float) -> None:
         self.result_future = result_future
         self.rows: list[FieldValues] = []
         self.expires_at = expires_at
@@ -108,7 +108,9 @@ class _StorageQueryRetryTimer(TimerOwner):
     until the query times out.
     """
 
-    def __init__(self, client: StorageClient, message: bytes, result_future: PendingResult) -> None:
+    def __init__(
+        self, client: StorageClient, message: bytes, result_future: AsyncOperation
+    ) -> None:
         self.client = client
         self.message = message
         self.result_future = result_future
@@ -141,7 +143,7 @@ class StorageClient:
         worker.internal_message_handlers[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
     def query(
-        self, kind: int, fields: FieldValues, pending: PendingResult, seconds: float = 0.0
+        self, kind: int, fields: FieldValues, pending: AsyncOperation, seconds: float = 0.0
     ) -> None:
         """Send a database query to the storage process. The future `pending` receives a
         `StorageResult`, or `TIMED_OUT`.
@@ -166,7 +168,7 @@ class StorageClient:
         )
         self.enqueue_query(message, pending)
 
-    def enqueue_query(self, message: bytes, pending: PendingResult) -> None:
+    def enqueue_query(self, message: bytes, pending: AsyncOperation) -> None:
         """Send the encoded query `message` to the storage process. If that process's queue is full,
         start a timer to try again. `pending` is the future that awaits the result.
         """

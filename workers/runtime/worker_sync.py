@@ -19,7 +19,7 @@ _WORKER_CONFIRMATION_TIMEOUT_S: Final = 5.0
 _SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
 
 
-def make_workers_apply_latest_data(
+def refresh_worker_table_caches(
     process_context: ChildProcessContext, message: InternalMessage
 ) -> None:
     """Make all workers use the latest data loaded from the database, and wait until they confirm.
@@ -45,7 +45,7 @@ def make_workers_apply_latest_data(
             waiting &= set(process_context.tables.worker_table.active_slots())
 
 
-def confirm_latest_data_applied(process_context: ChildProcessContext, address: bytes) -> None:
+def confirm_table_cache_refresh(process_context: ChildProcessContext, address: bytes) -> None:
     """Confirm to the requesting process that this worker now uses the latest database tables or
     gateways.
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from proxy.api.branch_hook import BranchHandler
     from proxy.api.password_source import PasswordSourceHandler
     from proxy.api.policy_tasks import TaskHandler
-    from proxy.api.public.handlers import Handlers
+    from proxy.api.public.handlers import PolicyHandlers
     from proxy.api.request import Policy
     from proxy.api.server import PeriodicJobFunction
     from proxy.core.context import ReplyHandler
@@ -47,7 +47,7 @@ class RoutingScript:
     # names used in the script or its local modules
     referenced_identifiers: frozenset[str] = field(default=frozenset(), repr=False)
     # the decorated functions; None for a script that uses the first API
-    handlers: Handlers | None = field(default=None, repr=False)
+    handlers: PolicyHandlers | None = field(default=None, repr=False)
 
     @property
     def on_branch(self) -> BranchHandler | None:
@@ -224,7 +224,7 @@ def _decorated_script(
         used_names: All names and attributes that occur in the policy's code.
         registrations: One entry for each handler that a decorator has registered.
     """
-    from proxy.api.public.handlers import ROUTE_FUNCTION_GLOBAL_NAME, Handlers
+    from proxy.api.public.handlers import ROUTE_FUNCTION_GLOBAL_NAME, PolicyHandlers
 
     registered = [registration.function for registration in registrations]
     for name, value in namespace.items():
@@ -234,7 +234,7 @@ def _decorated_script(
         is_script_function = inspect.isfunction(value) and value.__globals__ is namespace
         if is_first_api and is_script_function and value not in registered:
             raise _undecorated_handler_error(path, name, value)
-    handlers = Handlers(registrations, namespace, used_names)
+    handlers = PolicyHandlers(registrations, namespace, used_names)
     policy = cast("Policy", namespace[ROUTE_FUNCTION_GLOBAL_NAME])
     return RoutingScript(policy, handlers.on_reply, namespace, used_names, handlers)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.stir_shaken.certificates import SignerCertificateCache
 from proxy.features.stir_shaken.feature import StirShaken
@@ -20,7 +20,7 @@ def apply_stir_settings(
     settings: StirSettings,
     worker: WorkerContext,
     secret: bytes,
-    start_lookup: Callable[[str], PendingResult] | None = None,
+    start_lookup: Callable[[str], AsyncOperation] | None = None,
 ) -> None:
     """Set up STIR/SHAKEN signing and verification in a worker according to `[stir]`, or turn them
     off if they are not configured.
@@ -54,5 +54,7 @@ def apply_stir_settings(
     worker.features[StirShaken] = feature
 
 
-def _start_certificate_download(worker: WorkerContext, timeout_s: float, url: str) -> PendingResult:
+def _start_certificate_download(
+    worker: WorkerContext, timeout_s: float, url: str
+) -> AsyncOperation:
     return worker.features[HttpLookupClient].start_lookup(url, None, "", timeout_s, worker.now)

@@ -10,7 +10,7 @@ from proxy.dialog.deadlines import confirm_dialog_without_ack, next_check_time
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import is_record_well_formed, packed_dialog_count_increment, read_dialog_id
+from proxy.dialog.record import dialog_counter_increment, is_record_well_formed, read_dialog_id
 from proxy.dialog.rows import (
     STATES_STORED_IN_DATABASE,
     ascii_only_row,
@@ -230,7 +230,7 @@ class DialogSqlMirror(SqlMirror):
                 commit_stamp,
                 encoded,
                 record.next_check_at,
-                packed_dialog_count_increment(encoded[STATE_OFFSET]),
+                dialog_counter_increment(encoded[STATE_OFFSET]),
             ):
                 hash32 = self.table.hash_key(record.key)
                 add_dialog_to_profiles(

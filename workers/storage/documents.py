@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from proxy.registrar.binding import Binding, decode
+from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.replica import BindingsCodec
 from proxy.registrar.rows import BINDING_VERSION_TICKS_PER_SECOND
@@ -83,7 +83,7 @@ def encode_location_document(
     `max_registration_s` is the maximum registration time, which determines how long removed
     contacts are remembered.
     """
-    bindings = decode(record)
+    bindings = decode_bindings(record)
     contacts = {
         binding.contact.decode("utf-8", "replace"): _format_expiry(binding.expires_at)
         for binding in bindings

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, inspect, select, text
 from sqlalchemy.exc import NoSuchTableError, SQLAlchemyError
 
 from proxy.errors import CorruptRecord, ShmError, TableFull
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_bindings, commit_location_record
 from proxy.registrar.contact_id import legacy_contact_id
 from proxy.registrar.layout import TOMBSTONE_FLAG
@@ -148,7 +148,7 @@ class _ContactTombstoneTable:
             {
                 "id": legacy_contact_id(aor, binding_key(tombstone)),
                 "aor": aor,
-                "record": encode([tombstone]),
+                "record": encode_bindings([tombstone]),
                 "version": tombstone.replication_version,
                 "noted_at": now,
             }
@@ -257,7 +257,7 @@ class LocationSqlMirror(SqlMirror):
         Each binding that is not a tombstone has one row. Return None if nothing has to be written.
         """
         try:
-            stored = [] if payload is None else decode(payload)
+            stored = [] if payload is None else decode_bindings(payload)
             if self.record_version_at_last_shutdown and stored:
                 stored = self._drop_deleted_contacts(key, stored)
         except CorruptRecord:
@@ -306,11 +306,11 @@ class LocationSqlMirror(SqlMirror):
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
             if len(bindings) == len(stored_bindings) or payload is None:
                 return bindings
-            if stored_bindings == decode(payload) and commit_bindings(
+            if stored_bindings == decode_bindings(payload) and commit_bindings(
                 self.table, key, commit_stamp, bindings
             ):
                 return bindings
-            stored_bindings = decode(payload)
+            stored_bindings = decode_bindings(payload)
 
     def build_write_batch(self, keys: list[bytes]) -> WriteBatch:
         """Build the SQL changes for these AoRs.
@@ -581,7 +581,7 @@ class LocationSqlMirror(SqlMirror):
         """
         version = record_version_for_time(binding.modified_at) or 1
         payload = self.table.read_with_commit_stamp(key)[0]
-        stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
+        stored = [] if payload is None or binding_count(payload) < 0 else decode_bindings(payload)
         for stored_binding in stored:
             if (
                 self._is_same_contact(stored_binding, binding)
@@ -626,7 +626,9 @@ class LocationSqlMirror(SqlMirror):
     def _merge_bindings(self, key: bytes, loaded_bindings: list[Binding], now: int) -> bool:
         while True:
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
-            stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
+            stored = (
+                [] if payload is None or binding_count(payload) < 0 else decode_bindings(payload)
+            )
             merged = merge_loaded_bindings(stored, loaded_bindings, now, self._is_same_contact)
             if merged is None:
                 return False

@@ -16,7 +16,7 @@ from sqlalchemy import Connection
 from proxy.constants import reason_phrase
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.limits.counters import ROWS_REJECTED_BY_DATABASE
-from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
+from proxy.registrar.binding import Binding, LocationErrorCounts, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.history_events import RegistrationEventLogger, expiry_event
 from proxy.registrar.opensips_fields import OpensipsOnlyFieldsCache
@@ -172,7 +172,7 @@ class SqlOnlyRegistrar:
         payload, _ = self.location_table_for_current_aor.read_with_commit_stamp(aor)
         self._store_in_table_for_current_aor(aor, [])
         if result.is_record_changed:
-            bindings = decode(payload) if payload is not None else []
+            bindings = decode_bindings(payload) if payload is not None else []
             self._write_changes(connection, aor, known_rows, bindings, ascii_only)
         return result
 
@@ -258,7 +258,7 @@ class SqlOnlyRegistrar:
                 lambda connection: self._read_bindings(connection, aor, lock_rows=False),
                 writes=False,
             )
-            rows: list[list[bytes | None]] = [[encode(bindings)]] if bindings else []
+            rows: list[list[bytes | None]] = [[encode_bindings(bindings)]] if bindings else []
         except DatabaseUnavailable:
             self.worker_query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
         # a caller can dial such characters, but no row can contain them

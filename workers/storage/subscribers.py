@@ -44,7 +44,7 @@ ROWS_PER_STATEMENT: Final = 2_000  # per statement
 _subscriber_columns = schema.subscriber_table.c
 
 
-class UserWrite(NamedTuple):
+class SubscriberWrite(NamedTuple):
     """A user to write to the `subscriber` table: name, domain, and the credentials (password or HA1
     hashes) by column name.
 
@@ -57,7 +57,7 @@ class UserWrite(NamedTuple):
     credentials: dict[str, str]
 
 
-class WriteOutcome(enum.Enum):
+class SubscriberWriteResult(enum.Enum):
     """Whether writing a user to the `subscriber` table added a row, changed it or left it
     unchanged.
     """
@@ -120,7 +120,7 @@ def add_user(
     user = build_password_write(name, domain, realm, password, store_plaintext)
 
     def operation(connection: Connection) -> list[str]:
-        if write_users(connection, [user], store_plaintext) == [WriteOutcome.ADDED]:
+        if write_users(connection, [user], store_plaintext) == [SubscriberWriteResult.ADDED]:
             return [f"{name}@{domain} added"]
         return [f"{name}@{domain} has a new password"]
 
@@ -140,8 +140,8 @@ def remove_user(url: str, name: str, domain: str) -> bool:
 
 def build_password_write(
     name: str, domain: str, realm: str, password: str, store_plaintext: bool
-) -> UserWrite:
-    """Build the `UserWrite` that sets a user's password, with its HA1 hashes.
+) -> SubscriberWrite:
+    """Build the `SubscriberWrite` that sets a user's password, with its HA1 hashes.
 
     Raise SipherdError if the password is empty or too long.
     """
@@ -151,7 +151,7 @@ def build_password_write(
     credentials = _credential_columns(name, domain, realm, secret)
     if store_plaintext:
         credentials["password"] = password
-    return UserWrite(name, domain, credentials)
+    return SubscriberWrite(name, domain, credentials)
 
 
 def find_user(connection: Connection, name: str, domain: str) -> RowMapping | None:
@@ -190,10 +190,10 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[st
 
 def write_users(
     connection: Connection,
-    users: Sequence[UserWrite],
+    users: Sequence[SubscriberWrite],
     needs_plaintext: bool,
     on_progress: Callable[[int, int], None] | None = None,
-) -> list[WriteOutcome]:
+) -> list[SubscriberWriteResult]:
     """Add users or change their credentials, and return the outcome for each.
 
     `users` must not contain the same user twice. `needs_plaintext` is the value of `[auth]
@@ -203,7 +203,7 @@ def write_users(
     If UserRejected is raised, the caller must roll the transaction back.
     """
     planner = _SubscriberBatchWriter(connection, users, needs_plaintext)
-    outcomes: list[WriteOutcome] = []
+    outcomes: list[SubscriberWriteResult] = []
     # Work in chunks, because the database ends a transaction that is idle for some seconds.
     for chunk in split_into_write_chunks(users, ROWS_PER_STATEMENT):
         outcomes += [
@@ -219,7 +219,7 @@ class _SubscriberBatchWriter:
     """Compares users with their stored rows, and collects the rows to insert and to update."""
 
     def __init__(
-        self, connection: Connection, users: Sequence[UserWrite], needs_plaintext: bool
+        self, connection: Connection, users: Sequence[SubscriberWrite], needs_plaintext: bool
     ) -> None:
         self._connection, self._needs_plaintext_passwords = connection, needs_plaintext
         types = {
@@ -254,7 +254,7 @@ class _SubscriberBatchWriter:
         self.rows_to_insert: list[dict[str, Any]] = []
         self.rows_to_update: list[dict[str, Any]] = []
 
-    def plan_user_write(self, index: int, user: UserWrite) -> WriteOutcome:
+    def plan_user_write(self, index: int, user: SubscriberWrite) -> SubscriberWriteResult:
         """Decide whether a user must be inserted, updated or left alone, and return that outcome.
 
         The rows to write are only collected here; `flush` writes them.
@@ -268,13 +268,13 @@ class _SubscriberBatchWriter:
         if user.credentials and not given:
             raise UserRejected(index, "ha1", "the table has no column for these hashes")
         if rows and all(row[name] == value for row in rows for name, value in given.items()):
-            return WriteOutcome.UNCHANGED
+            return SubscriberWriteResult.UNCHANGED
         self._check_credentials(index, given)
         for row in rows:
             identity = {"id": row["id"], "username": row["username"], "domain": row["domain"]}
             self.rows_to_update.append(identity | self._blank_value_by_credential_column | given)
         if rows:
-            return WriteOutcome.CHANGED
+            return SubscriberWriteResult.CHANGED
         self._reject_conflicting_username(index, user)
         self.rows_to_insert.append(
             {
@@ -284,7 +284,7 @@ class _SubscriberBatchWriter:
                 **given,
             }
         )
-        return WriteOutcome.ADDED
+        return SubscriberWriteResult.ADDED
 
     def flush(self) -> None:
         """Execute the collected inserts and updates of `subscriber` rows."""
@@ -329,7 +329,7 @@ class _SubscriberBatchWriter:
         if password.endswith(" ") and dialect_family(self._connection.dialect) == "mysql":
             raise UserRejected(index, "password", "the column password drops trailing spaces")
 
-    def _reject_conflicting_username(self, index: int, user: UserWrite) -> None:
+    def _reject_conflicting_username(self, index: int, user: SubscriberWrite) -> None:
         """Raise UserRejected if the database treats a new username as equal to an existing name.
 
         This happens with case-insensitive columns, for example. `index` is the user's position in

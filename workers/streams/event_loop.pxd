@@ -2,13 +2,13 @@ cimport cython
 
 from proxy.shm.inbox cimport Inbox
 from proxy.streams.header_scan cimport (
-    HeaderScan,
+    HeaderScanner,
     scan_headers,
     is_response,
     scan_branch_and_method,
     ensure_content_length,
 )
-from proxy.streams.retransmission cimport StreamRetransmitter
+from proxy.streams.retransmission cimport RetransmitterToWorkers
 from workers.streams.connection cimport StreamConnection
 from workers.streams.open_connections cimport OpenConnections
 from workers.streams.socket_calls cimport (
@@ -30,7 +30,7 @@ cdef bytes KEEPALIVE_PING, CRLF_KEEPALIVE_PONG
 
 
 @cython.final
-cdef class StreamLoop(OpenConnections):
+cdef class ConnectionEventLoop(OpenConnections):
     cdef readonly Inbox inbox
     cdef readonly int wake_fd
     cdef readonly dict listeners
@@ -50,14 +50,14 @@ cdef class StreamLoop(OpenConnections):
     cpdef _process_plaintext(self, StreamConnection connection, bytes data)
     @cython.locals(message=bytes)
     cpdef _reassemble_and_dispatch(self, StreamConnection connection, bytes data)
-    @cython.locals(scan=HeaderScan, call="unsigned int")
+    @cython.locals(scan=HeaderScanner, call="unsigned int")
     cpdef _on_message(self, StreamConnection connection, bytes message)
     @cython.locals(inbox=Inbox, data=bytes, connection=StreamConnection)
     cpdef _queue_messages_from_workers(self)
-    @cython.locals(scan=HeaderScan)
+    @cython.locals(scan=HeaderScanner)
     cpdef _update_transactions_on_send(self, StreamConnection connection, bytes data)
     cpdef _update_ringing_calls(
-        self, StreamConnection connection, HeaderScan scan, bytes data
+        self, StreamConnection connection, HeaderScanner scan, bytes data
     )
     cpdef _queue_outgoing_message(self, StreamConnection connection, bytes message)
     @cython.locals(connections=list, output=list, index=Py_ssize_t, connection=StreamConnection)

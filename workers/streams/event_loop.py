@@ -55,7 +55,7 @@ from workers.streams.socket_calls import (
 if TYPE_CHECKING:
     from proxy.shm.flows import FlowTable
     from proxy.shm.process_table import Counters
-    from proxy.streams.header_scan import HeaderScan
+    from proxy.streams.header_scan import HeaderScanner
     from workers.runtime.logs import Log
     from workers.runtime.mailbox import Mailbox
     from workers.streams.handshake import ConnectionHandshaker
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 
 _EPOLL_WRITABLE: Final = select.EPOLLOUT
 _FD_MASK_IN_PACKED_EPOLL_EVENT: Final = 0x7FFFFFFF
-# `HeaderScan.ack_or_cancel_marker` of an ACK, which gets no response
+# `HeaderScanner.ack_or_cancel_marker` of an ACK, which gets no response
 _ACK_METHOD_FIRST_BYTE: Final = ord("A")
 CANCEL_METHOD_FIRST_BYTE: Final = ord("C")
 _STATUS_CODE_OFFSET: Final = len("SIP/2.0 ")  # offset of the status code in a response
@@ -77,7 +77,7 @@ _PARTIAL_MESSAGE_TIMEOUT_S: Final = 4.0  # timeout for completing a partial mess
 _HANDSHAKE_TIMEOUT_S: Final = 10.0  # handshake timeout
 
 
-class StreamLoop(OpenConnections):
+class ConnectionEventLoop(OpenConnections):
     """The event loop of a process that owns TCP, TLS and WebSocket connections. It accepts
     connections, passes received SIP messages to the workers, and writes the workers' messages to
     the sockets.
@@ -404,7 +404,7 @@ class StreamLoop(OpenConnections):
             self.pending_sent_sip_requests.track_request(connection, scan, data, self.now)
 
     def _update_ringing_calls(
-        self, connection: StreamConnection, scan: HeaderScan, data: bytes
+        self, connection: StreamConnection, scan: HeaderScanner, data: bytes
     ) -> None:
         """Record from a SIP response whether a call is still ringing on this connection.
 

@@ -14,13 +14,13 @@ from proxy.errors import SipherdError
 from proxy.limits import counters
 from proxy.limits.source import TrustedNetworks
 from proxy.shm.flows import STREAMS_PROCESS_STATE_STOPPED
-from proxy.streams.admission import ConnectionAdmission, StreamLimits
+from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.settings.certificates import TlsContexts
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
-from workers.streams.event_loop import StreamLoop
+from workers.streams.event_loop import ConnectionEventLoop
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.tickets import set_session_ticket_key
 from workers.streams.worker_dispatch import WorkerDispatcher
@@ -58,7 +58,7 @@ class StreamTransportProcess:
         self.process_context = process_context
         self.flow_table = process_context.stream_tables.flow_tables.tables[process_context.index]
         self.dispatcher_to_workers = WorkerDispatcher(process_context)
-        self.loop = StreamLoop(
+        self.loop = ConnectionEventLoop(
             self.flow_table,
             process_context.stream_tables.outgoing_message_queues[process_context.index],
             self.dispatcher_to_workers,
@@ -191,11 +191,11 @@ def _file_stat_signature(path: Path) -> tuple[int, ...]:
     return stat.st_mtime_ns, stat.st_mode, stat.st_uid, stat.st_gid
 
 
-def build_stream_limits(config: Config) -> StreamLimits:
+def build_stream_limits(config: Config) -> ConnectionLimits:
     """Build the connection limits of one streams process from the configuration."""
     settings = config.streams
     exempt = TrustedNetworks(chain(settings.trusted, settings.proxies))
-    return StreamLimits(
+    return ConnectionLimits(
         max_connections=min(settings.connections, max_connections_by_rlimit()),
         max_connections_per_source=settings.per_source,
         max_pending_handshakes=settings.handshakes,

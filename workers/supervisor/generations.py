@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import SipherdError
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
-from workers.runtime.child import BOOT_DEADLINE_S, ChildSpec
+from workers.runtime.child import BOOT_DEADLINE_S, ChildProcessSpec
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
 from workers.settings.value_types import Endpoint
 from workers.supervisor.slots import (
     NO_DEADLINE,
     ChildProcesses,
-    ChildSlot,
+    ChildProcessSlot,
     WorkerGeneration,
     WorkerGenerationState,
 )
@@ -56,7 +56,7 @@ class WorkerGenerations:
         resources: SupervisorResources,
         system: SystemCalls,
         children: ChildProcesses,
-        spawn: Callable[[ChildSlot], None],
+        spawn: Callable[[ChildProcessSlot], None],
     ) -> None:
         self._supervisor_resources = resources
         self._worker_table = resources.tables.worker_table
@@ -110,7 +110,7 @@ class WorkerGenerations:
             slot.pid and self._worker_table.lifecycle_phase(slot.index) for slot in slots
         )
 
-    def is_slot_in_new_generation(self, slot: ChildSlot) -> bool:
+    def is_slot_in_new_generation(self, slot: ChildProcessSlot) -> bool:
         """Return True if a child process is one of the new workers that are starting up."""
         return (
             self.starting_generation is not None
@@ -444,14 +444,14 @@ class WorkerGenerations:
 
 
 def create_worker_slot(
-    spec: ChildSpec, worker_index: int, generation: int, position: int
-) -> ChildSlot:
-    """Create the supervisor's record (`ChildSlot`) for a new worker process.
+    spec: ChildProcessSpec, worker_index: int, generation: int, position: int
+) -> ChildProcessSlot:
+    """Create the supervisor's record (`ChildProcessSlot`) for a new worker process.
 
     `worker_index` is its index in the shared worker table, and `position` is its number within its
     generation.
     """
-    return ChildSlot(
+    return ChildProcessSlot(
         spec,
         worker_index,
         FIRST_WORKER_PROCESS_TABLE_ROW + worker_index,
@@ -460,7 +460,7 @@ def create_worker_slot(
     )
 
 
-def wake_child(slot: ChildSlot) -> None:
+def wake_child(slot: ChildProcessSlot) -> None:
     """Wake a child process through its eventfd, so that it checks for commands from the
     supervisor.
     """
@@ -468,8 +468,11 @@ def wake_child(slot: ChildSlot) -> None:
         signal_eventfd(slot.stop_fd)
 
 
-def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]) -> ChildProcesses:
-    """Create the supervisor's record (`ChildSlot`) of each child process to start with the server.
+def create_initial_slots(
+    specs: list[ChildProcessSpec], endpoints: tuple[Endpoint, ...]
+) -> ChildProcesses:
+    """Create the supervisor's record (`ChildProcessSlot`) of each child process to start with the
+    server.
 
     Row 0 of the process table is not assigned, because it belongs to the supervisor.
     """
@@ -485,6 +488,8 @@ def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]
         if spec.reads_sip_udp_sockets
         for worker_index in range(spec.process_count)
     ]
-    slots = [ChildSlot(spec, index, row) for row, (spec, index) in enumerate(other_children, 1)]
+    slots = [
+        ChildProcessSlot(spec, index, row) for row, (spec, index) in enumerate(other_children, 1)
+    ]
     first_generation = WorkerGeneration(1, endpoints, workers, WorkerGenerationState.SERVING)
     return ChildProcesses([*slots, *workers], [first_generation])

@@ -24,13 +24,13 @@ from workers.supervisor.generations import WorkerGenerations, wake_child
 from workers.supervisor.reload import ReloadProcedure
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.restarts import (
-    ExpectedExit,
+    NoRestartDecision,
     RestartChildDecision,
     StopServerDecision,
     decide_restart,
     record_child_failure,
 )
-from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
+from workers.supervisor.slots import ChildProcesses, ChildProcessSlot, ProcessExit
 from workers.supervisor.sockets import is_any_listen_address_local
 from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, SystemCalls, describe_error
@@ -64,7 +64,7 @@ class ReloadUpgradeScheduler:
         resources: SupervisorResources,
         system: SystemCalls,
         generations: WorkerGenerations,
-        slots: list[ChildSlot],
+        slots: list[ChildProcessSlot],
     ) -> None:
         self._worker_generations = generations
         self._validation_process = ValidationProcess(system)
@@ -231,7 +231,7 @@ class Supervisor:
         rest.
         """
 
-        def start_order(slot: ChildSlot) -> int:
+        def start_order(slot: ChildProcessSlot) -> int:
             return (
                 0
                 if slot.spec.starts_before_workers
@@ -435,7 +435,7 @@ class Supervisor:
             self.log.error("giving up", reason=decision.reason)
             self.lifecycle_state.exit_status = 1
             self._enter_stopping_stage(slot.spec.shutdown_grace_s)
-        elif isinstance(decision, ExpectedExit):
+        elif isinstance(decision, NoRestartDecision):
             slot.respawn_at = None
             self.lifecycle_state.is_clean_shutdown &= (
                 exit.signal is None or self.lifecycle_state.stage not in _SHUTDOWN_STAGES
@@ -444,7 +444,7 @@ class Supervisor:
             if slot.is_expected_to_exit:
                 self.worker_generations.publish_worker_commands()
 
-    def _restart_after_upgrade(self, slot: ChildSlot, exit: ProcessExit) -> None:
+    def _restart_after_upgrade(self, slot: ChildProcessSlot, exit: ProcessExit) -> None:
         slot.pid, slot.exit_deadline = 0, None
         slot.heartbeat_at = slot.respawn_at = self._os_interface.now()
         self.resources.tables.process_table.release_row(slot.row)
@@ -452,12 +452,12 @@ class Supervisor:
         self._spawn(slot)
         self.log.info("process restarted as planned", what=slot.process_title, ended=exit)
 
-    def _clear_gauges(self, slot: ChildSlot) -> None:
+    def _clear_gauges(self, slot: ChildProcessSlot) -> None:
         row = self.resources.tables.process_table.counters(slot.row)
         for gauge in counters.SHM_COLUMNS_OF_GAUGES:
             row.set(gauge, 0)
 
-    def _restart_child(self, slot: ChildSlot, delay_s: float, now: float) -> None:
+    def _restart_child(self, slot: ChildProcessSlot, delay_s: float, now: float) -> None:
         self._clear_gauges(slot)
         self.resources.tables.process_table.counters(0).add(counters.PROCESS_RESTARTS)
         if delay_s:
@@ -472,7 +472,7 @@ class Supervisor:
             if slot.respawn_at is not None and slot.respawn_at <= now:
                 self._spawn(slot)
 
-    def _spawn(self, slot: ChildSlot) -> None:
+    def _spawn(self, slot: ChildProcessSlot) -> None:
         now = self._os_interface.now()
         slot.respawn_at = now + _FORK_RETRY_DELAY_S  # remains in effect if the code below fails
         slot.ready_at = slot.sigabrt_sent_at = slot.exit_deadline = None
@@ -490,7 +490,7 @@ class Supervisor:
         slot.last_heartbeat_value = 0
         slot.program_number = self.resources.live_upgrade_history.exec_sequence_number
 
-    def _child_main(self, slot: ChildSlot) -> int:
+    def _child_main(self, slot: ChildProcessSlot) -> int:
         """Run a child's entry point in the forked process and return its exit status."""
         try:
             child = self.resources.init_forked_child(
@@ -569,7 +569,9 @@ class Supervisor:
             self._watchdog_pinged_at = now
             self.resources.systemd_notifier.notify_watchdog()
 
-    def _kill_child_if_hung(self, slot: ChildSlot, now: float, hang_timeout_s: float) -> None:
+    def _kill_child_if_hung(
+        self, slot: ChildProcessSlot, now: float, hang_timeout_s: float
+    ) -> None:
         if slot.exit_deadline is not None and now >= slot.exit_deadline:
             self._os_interface.kill(slot.pid, signal.SIGKILL)
         elif slot.sigabrt_sent_at is not None:
@@ -589,7 +591,7 @@ class Supervisor:
         ):
             self._dump_stack_if_slow(slot, now - slot.heartbeat_at)
 
-    def _dump_stack_if_slow(self, slot: ChildSlot, heartbeat_age_s: float) -> None:
+    def _dump_stack_if_slow(self, slot: ChildProcessSlot, heartbeat_age_s: float) -> None:
         """Make a worker log its stack trace if its last heartbeat is older than `[workers]
         slow_seconds`.
 

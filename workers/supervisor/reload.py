@@ -26,7 +26,7 @@ from workers.settings.reloadable import (
     restart_only_settings,
     restart_required_errors,
 )
-from workers.supervisor.slots import ChildSlot
+from workers.supervisor.slots import ChildProcessSlot
 from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
 from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, ValidationProcess
@@ -58,7 +58,7 @@ class ReloadProcedure:
 
     supervisor_resources: SupervisorResources
     worker_generations: WorkerGenerations
-    child_slots: list[ChildSlot]
+    child_slots: list[ChildProcessSlot]
     validation_process: ValidationProcess
 
     def run_steps(self) -> ReloadOrUpgradeSteps[None]:

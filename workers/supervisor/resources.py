@@ -29,7 +29,7 @@ from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
-from workers.supervisor.slots import ChildSlot, WorkerGeneration
+from workers.supervisor.slots import ChildProcessSlot, WorkerGeneration
 from workers.supervisor.sockets import (
     ReuseportSocketGroup,
     fd_store_name,
@@ -88,7 +88,7 @@ class LogOutput:
             self.sink.write,
         )
 
-    def create_child_log(self, slot: ChildSlot, count_dropped: Callable[[], object]) -> Log:
+    def create_child_log(self, slot: ChildProcessSlot, count_dropped: Callable[[], object]) -> Log:
         """Create a child's logger, which writes to the pipe and counts dropped lines."""
 
         def write(line: bytes) -> bool:
@@ -188,7 +188,7 @@ class SupervisorResources:
             systemd_notifier=systemd,
         )
 
-    def open_stop_eventfd(self, slot: ChildSlot) -> None:
+    def open_stop_eventfd(self, slot: ChildProcessSlot) -> None:
         """Create the eventfd through which the supervisor tells a child process to stop, and store
         it in `slot`.
         """
@@ -269,7 +269,10 @@ class SupervisorResources:
                 del self.reuseport_groups_by_endpoint[endpoint]
 
     def init_forked_child(
-        self, slot: ChildSlot, siblings: list[ChildSlot], generations: list[WorkerGeneration]
+        self,
+        slot: ChildProcessSlot,
+        siblings: list[ChildProcessSlot],
+        generations: list[WorkerGeneration],
     ) -> ChildProcessContext:
         """Set up a newly forked child process, close the inherited file descriptors that it does
         not need, and return its `ChildProcessContext`.
@@ -360,7 +363,7 @@ class SupervisorResources:
         os.write(self.readiness_pipe[1], _PID_STRUCT.pack(os.getpid()))
 
     def _worker_socket_fds(
-        self, slot: ChildSlot, generation: WorkerGeneration, positions_after_slot: int
+        self, slot: ChildProcessSlot, generation: WorkerGeneration, positions_after_slot: int
     ) -> list[list[int]]:
         """Return the UDP socket descriptors of a worker, as one list per listening address.
 

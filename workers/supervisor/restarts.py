@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from workers.runtime.child import BOOT_DEADLINE_S, ExitCode
-from workers.supervisor.slots import ChildSlot, ProcessExit
+from workers.supervisor.slots import ChildProcessSlot, ProcessExit
 
 # crashes within the window that are restarted without delay
 _MAX_RESTARTS_BEFORE_BACKOFF: Final = 5
@@ -19,7 +19,7 @@ _MAX_RESTART_DELAY_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class ExpectedExit:
+class NoRestartDecision:
     """Restart decision: the exit was expected, so nothing is done."""
 
 
@@ -39,7 +39,7 @@ class StopServerDecision:
     reason: str
 
 
-RestartDecision = ExpectedExit | RestartChildDecision | StopServerDecision
+RestartDecision = NoRestartDecision | RestartChildDecision | StopServerDecision
 _FATAL_STARTUP_EXIT_CODES: Final = {
     ExitCode.BOOT_FAILED,
     ExitCode.CONFIG_ERROR,
@@ -49,14 +49,14 @@ _EXTERNAL_KILL_SIGNALS: Final = {signal.SIGKILL, signal.SIGTERM}
 
 
 def decide_restart(
-    exit: ProcessExit, slot: ChildSlot, stopping: bool, now: float
+    exit: ProcessExit, slot: ChildProcessSlot, stopping: bool, now: float
 ) -> RestartDecision:
     """Decide what to do after a child process has exited: restart it after a delay, stop the whole
     server, or do nothing. `slot` is the supervisor's record of the child, and `stopping` is True if
     the child was meant to stop.
     """
     if stopping:
-        return ExpectedExit()
+        return NoRestartDecision()
     if not slot.was_ever_ready and exit.code in _FATAL_STARTUP_EXIT_CODES:
         return StopServerDecision(f"{slot.process_title} could not start")
     if not slot.was_ever_ready and slot.sigabrt_sent_at is not None:
@@ -84,12 +84,12 @@ def decide_restart(
     )
 
 
-def _was_killed_externally(exit: ProcessExit, slot: ChildSlot) -> bool:
+def _was_killed_externally(exit: ProcessExit, slot: ChildProcessSlot) -> bool:
     """Return True if the process was killed externally, not by the supervisor for hanging."""
     return exit.signal in _EXTERNAL_KILL_SIGNALS and slot.sigabrt_sent_at is None
 
 
-def _max_restarts_before_backoff(exit: ProcessExit, slot: ChildSlot) -> int:
+def _max_restarts_before_backoff(exit: ProcessExit, slot: ChildProcessSlot) -> int:
     """Return how often a child may fail in quick succession before its restarts are delayed.
 
     The limit depends on how the child ended. One limit applies if it was killed from outside, for
@@ -101,7 +101,7 @@ def _max_restarts_before_backoff(exit: ProcessExit, slot: ChildSlot) -> int:
     return _MAX_RESTARTS_BEFORE_BACKOFF if slot.ready_at is not None else 1
 
 
-def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
+def record_child_failure(exit: ProcessExit, slot: ChildProcessSlot, now: float) -> None:
     """Record the time of a child process's unexpected exit, for later restart decisions.
 
     The time is added to `slot`, the supervisor's record of the child. It is not recorded if the
@@ -111,7 +111,7 @@ def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None
         slot.failures.append(now)
 
 
-def _consecutive_failure_count(slot: ChildSlot, now: float) -> int:
+def _consecutive_failure_count(slot: ChildProcessSlot, now: float) -> int:
     """Return how many times in a row a child process has failed, including the failure at `now`.
 
     `slot` is the supervisor's record of the child. A long enough period without a failure resets

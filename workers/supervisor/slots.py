@@ -8,15 +8,15 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final
 
-from workers.runtime.child import ChildSpec, ExitCode
+from workers.runtime.child import ChildProcessSpec, ExitCode
 from workers.settings.value_types import Endpoint
 
 
 @dataclass(slots=True)
-class ChildSlot:
+class ChildProcessSlot:
     """The supervisor's record of one child process, which persists when the process restarts."""
 
-    spec: ChildSpec
+    spec: ChildProcessSpec
     index: int
     row: int
     program_number: int = 0  # number of the program version that it runs
@@ -101,15 +101,15 @@ class WorkerGeneration:
 
     number: int
     endpoints: tuple[Endpoint, ...]
-    slots: list[ChildSlot]
+    slots: list[ChildProcessSlot]
     state: WorkerGenerationState
     deadline: float = NO_DEADLINE
     version: int = 0  # worker table version that all workers must see before the next step
 
     @property
-    def running_slots(self) -> list[ChildSlot]:
-        """The supervisor's records (`ChildSlot`) of this generation's workers that are currently
-        running.
+    def running_slots(self) -> list[ChildProcessSlot]:
+        """The supervisor's records (`ChildProcessSlot`) of this generation's workers that are
+        currently running.
         """
         return [slot for slot in self.slots if slot.pid]
 
@@ -122,5 +122,5 @@ class ChildProcesses:
     the one that currently handles new calls.
     """
 
-    slots: list[ChildSlot]
+    slots: list[ChildProcessSlot]
     generations: list[WorkerGeneration]

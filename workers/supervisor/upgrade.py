@@ -21,13 +21,13 @@ from proxy.limits import counters
 from workers.runtime.child import BOOT_DEADLINE_S
 from workers.supervisor.generations import wake_child
 from workers.supervisor.reload import target_worker_count
-from workers.supervisor.slots import ChildProcesses, ChildSlot, ProcessExit
+from workers.supervisor.slots import ChildProcesses, ChildProcessSlot, ProcessExit
 from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR
 from workers.supervisor.upgrade_restore import build_upgrade_state
 from workers.supervisor.upgrade_state import (
-    ProgramCommand,
+    ServerCommandLine,
     UpgradeState,
     build_rollback_state,
     exec_with_state,
@@ -57,7 +57,7 @@ class LiveUpgradeProcedure:
 
     supervisor_resources: SupervisorResources
     worker_generations: WorkerGenerations
-    child_slots: list[ChildSlot]
+    child_slots: list[ChildProcessSlot]
     dry_run_process: ValidationProcess
     is_reload_pending: Callable[[], bool]
 
@@ -87,7 +87,7 @@ class LiveUpgradeProcedure:
             self._increment_counter(counters.SERVER_UPGRADES_REJECTED)
 
     def _dry_run(
-        self, program: ProgramCommand, state: UpgradeState, timeout_s: float
+        self, program: ServerCommandLine, state: UpgradeState, timeout_s: float
     ) -> ReloadOrUpgradeSteps[str]:
         """Test in a separate process whether another program version could take over this server.
 
@@ -165,13 +165,13 @@ class LiveUpgradeProcedure:
             else:
                 yield from self._replace_child(slot)
 
-    def _child_runs_current_version(self, slot: ChildSlot) -> bool:
+    def _child_runs_current_version(self, slot: ChildProcessSlot) -> bool:
         return (
             slot.program_number
             == self.supervisor_resources.live_upgrade_history.exec_sequence_number
         )
 
-    def _is_child_upgrade_done(self, slot: ChildSlot) -> bool:
+    def _is_child_upgrade_done(self, slot: ChildProcessSlot) -> bool:
         """Return True if a live upgrade has nothing left to do for this child process.
 
         That is the case if the child is ready and runs the new version, or if it is exiting. It is
@@ -198,7 +198,7 @@ class LiveUpgradeProcedure:
         if generations.new_generation_abort_reason:
             raise SipherdError(f"new workers: {generations.new_generation_abort_reason}")
 
-    def _replace_child(self, slot: ChildSlot) -> ReloadOrUpgradeSteps[None]:
+    def _replace_child(self, slot: ChildProcessSlot) -> ReloadOrUpgradeSteps[None]:
         """Replace one child process with a process of the new program version, and wait for it.
 
         The old process, if there is one, is stopped first. Raise SipherdError if the new one does
@@ -256,7 +256,7 @@ class LiveUpgradeProcedure:
 # -- the dry run -----------------------------------------------------------------------------------
 
 
-def _exec_dry_run(program: ProgramCommand, state: UpgradeState, report_fd: int) -> NoReturn:
+def _exec_dry_run(program: ServerCommandLine, state: UpgradeState, report_fd: int) -> NoReturn:
     """Exec another program version in dry-run mode, to test whether it could take over the server.
 
     Its stdout and stderr are redirected to `report_fd`.

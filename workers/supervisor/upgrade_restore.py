@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
-from workers.runtime.child import ChildSpec
+from workers.runtime.child import ChildProcessSpec
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import LogPipe, LogSink
 from workers.runtime.mailbox import Mailbox
@@ -22,7 +22,7 @@ from workers.settings.reloadable import restart_only_settings, restart_required_
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint, parse_endpoint
 from workers.supervisor.resources import LogOutput, SupervisorResources
-from workers.supervisor.slots import ChildProcesses, ChildSlot, WorkerGeneration
+from workers.supervisor.slots import ChildProcesses, ChildProcessSlot, WorkerGeneration
 from workers.supervisor.sockets import ReuseportSocketGroup, adopt_inherited_socket_group
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import (
@@ -236,7 +236,7 @@ def _adopt_socket_groups(upgrade_state: UpgradeState) -> dict[Endpoint, Reusepor
 
 
 def adopt_inherited_children(
-    upgrade_state: UpgradeState, specs: Sequence[ChildSpec]
+    upgrade_state: UpgradeState, specs: Sequence[ChildProcessSpec]
 ) -> ChildProcesses:
     """Rebuild the supervisor's records of the child processes inherited in a live upgrade.
 
@@ -260,21 +260,21 @@ def adopt_inherited_children(
     ]
     for new_row, (spec, index) in enumerate(added, row + 1):
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
-        slots.append(ChildSlot(spec, index, new_row, was_ever_ready=True, respawn_at=0.0))
+        slots.append(ChildProcessSlot(spec, index, new_row, was_ever_ready=True, respawn_at=0.0))
     return ChildProcesses(
         slots, [_restore_worker_generation(saved, slots) for saved in upgrade_state.generations]
     )
 
 
 def _restore_worker_generation(
-    saved: SavedWorkerGeneration, slots: Sequence[ChildSlot]
+    saved: SavedWorkerGeneration, slots: Sequence[ChildProcessSlot]
 ) -> WorkerGeneration:
     child_slots = [slot for slot in slots if slot.generation == saved.number]
     endpoints = tuple(map(parse_endpoint, saved.endpoints))
     return WorkerGeneration(**{**dict(saved), "endpoints": endpoints}, slots=child_slots)
 
 
-def _restore_child_slot(saved: SavedChild, spec: ChildSpec) -> ChildSlot:
+def _restore_child_slot(saved: SavedChild, spec: ChildProcessSpec) -> ChildProcessSlot:
     fields = {**dict(saved), "failures": deque(saved.failures, maxlen=64)}
     del fields["role"]
-    return ChildSlot(spec, **fields)
+    return ChildProcessSlot(spec, **fields)

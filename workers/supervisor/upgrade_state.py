@@ -48,7 +48,7 @@ class UpgradeStateModel(BaseModel):
     )
 
 
-class ProgramCommand(UpgradeStateModel):
+class ServerCommandLine(UpgradeStateModel):
     """The command line that starts one installed version of sipherd, with its PYTHONPATH and the
     version that it had when it was started. Upgrades and rollbacks exec this command.
     """
@@ -59,7 +59,7 @@ class ProgramCommand(UpgradeStateModel):
     version: str
 
     @classmethod
-    def from_current_process(cls) -> ProgramCommand:
+    def from_current_process(cls) -> ServerCommandLine:
         """Return the command line with which this process was started.
 
         A live upgrade runs this command again, because the same path then leads to the newly
@@ -77,7 +77,7 @@ class ProgramCommand(UpgradeStateModel):
             version=VERSION,
         )
 
-    def with_symlinks_resolved(self) -> ProgramCommand:
+    def with_symlinks_resolved(self) -> ServerCommandLine:
         """Return a copy with symbolic links resolved, so that it keeps referring to this
         version.
         """
@@ -86,7 +86,7 @@ class ProgramCommand(UpgradeStateModel):
         if self.executable != script:  # a virtualenv's python links outside the environment
             directory, name = os.path.split(self.executable)
             executable = os.path.join(os.path.realpath(directory), name)
-        return ProgramCommand(
+        return ServerCommandLine(
             executable=executable,
             arguments=tuple(os.path.realpath(a) if a == script else a for a in self.arguments),
             path=os.pathsep.join(map(os.path.realpath, filter(None, self.path.split(os.pathsep)))),
@@ -98,7 +98,7 @@ class ProgramCommand(UpgradeStateModel):
 
 
 class SavedChild(UpgradeStateModel):
-    """The fields of a `ChildSlot` that are handed to the new program in a live upgrade."""
+    """The fields of a `ChildProcessSlot` that are handed to the new program in a live upgrade."""
 
     role: str
     index: int
@@ -134,7 +134,7 @@ class PreviousServerVersion(UpgradeStateModel):
     """The program version that ran before an upgrade and is the rollback target."""
 
     program_number: Annotated[int, Field(alias="number")]
-    command: ProgramCommand  # resolved paths, independent of later symlink changes
+    command: ServerCommandLine  # resolved paths, independent of later symlink changes
     # its configuration revision, in its own format
     config_revision: Annotated[str, Field(alias="edition", repr=False)]
     # descriptor of its `SharedConfigReloadState`, which its children poll
@@ -149,7 +149,7 @@ class UpgradeState(UpgradeStateModel):
     pid: int
     # sequence number of the program that takes over
     program_number: Annotated[int, Field(alias="image")]
-    command: ProgramCommand  # the command that started the server
+    command: ServerCommandLine  # the command that started the server
     rollback_target: Annotated[PreviousServerVersion | None, Field(alias="before")]
     # in a rollback: the saved state of the program being restored
     restored_program: Annotated[PreviousServerVersion | None, Field(alias="own")]
@@ -236,7 +236,7 @@ def write_upgrade_state(upgrade_state: UpgradeState) -> int:
 
 
 def exec_with_state(
-    program: ProgramCommand, state: UpgradeState, environment: Mapping[str, str]
+    program: ServerCommandLine, state: UpgradeState, environment: Mapping[str, str]
 ) -> NoReturn:
     """Exec `program` and pass it `state`; raise OSError if it cannot be executed.
 
@@ -335,9 +335,9 @@ class LiveUpgradeHistory:
     """
 
     exec_sequence_number: int = 1  # how many programs have run in this process
-    start_command: ProgramCommand = field(default_factory=ProgramCommand.from_current_process)
-    symlink_free_start_command: ProgramCommand = field(
-        default_factory=lambda: ProgramCommand.from_current_process().with_symlinks_resolved()
+    start_command: ServerCommandLine = field(default_factory=ServerCommandLine.from_current_process)
+    symlink_free_start_command: ServerCommandLine = field(
+        default_factory=lambda: ServerCommandLine.from_current_process().with_symlinks_resolved()
     )
     # state handed over, kept until all children are replaced
     inherited_upgrade_state: UpgradeState | None = None
@@ -362,7 +362,7 @@ class LiveUpgradeHistory:
         handed over in an upgrade or rollback.
         """
         command = (
-            ProgramCommand.from_current_process()
+            ServerCommandLine.from_current_process()
             if state.restored_program is None
             else state.command
         )

@@ -5,7 +5,7 @@ from proxy.shm.changes cimport TableChangeRing
 from proxy.shm.inbox cimport Inbox
 
 @cython.final
-cdef class WakerOfChangeRingReaders:
+cdef class ChangeReaderWaker:
     cdef readonly TableChangeRing change_ring
     cdef readonly list reader_eventfds
     cdef unsigned long long write_position_at_last_wakeup

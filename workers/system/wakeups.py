@@ -13,7 +13,7 @@ from proxy.shm.changes import TableChangeRing
 from proxy.shm.inbox import Inbox
 
 
-class WakerOfChangeRingReaders:
+class ChangeReaderWaker:
     """Wakes the processes that follow the change ring, the shared log of table writes.
 
     Each of these readers sleeps on an eventfd of its own.

@@ -16,7 +16,7 @@ from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import packed_dialog_count_increment, read_dialog_id
+from proxy.dialog.record import dialog_counter_increment, read_dialog_id
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord, TableFull
 from proxy.limits.bounds import MAX_GATEWAYS, MAX_PROFILES_PER_DIALOG
@@ -77,7 +77,7 @@ def _dialog_count_increment(payload: bytes) -> int:
     Both contributions are packed into one integer, because the dialog table keeps a single running
     total over its records.
     """
-    return packed_dialog_count_increment(payload[STATE_OFFSET])
+    return dialog_counter_increment(payload[STATE_OFFSET])
 
 
 def _create_dialog_profile_table(context: SharedFileOpenContext) -> ProfileTable | None:

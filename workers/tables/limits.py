@@ -9,7 +9,7 @@ from proxy.limits.algorithms import rate_limit_algorithm_id
 from proxy.limits.feedback import PidGains
 from proxy.shm import pipe_view
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 from proxy.shm.pipes import RateLimitTable
 from workers.settings.limits import RatelimitSettings
 from workers.settings.sections import Config
@@ -40,11 +40,11 @@ def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
     return pipes
 
 
-def build_rate_limit_timing(settings: RatelimitSettings) -> PipeTiming:
+def build_rate_limit_timing(settings: RatelimitSettings) -> RateLimitTiming:
     """Build the timing parameters of the rate limits, in milliseconds, from the `[ratelimit]`
     settings.
     """
-    return PipeTiming(
+    return RateLimitTiming(
         counting_interval_ms=settings.timer_interval * 1_000,
         window_size_ms=settings.window_size * 1_000,
         time_slot_length_ms=settings.slot_period,

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.registrar.record import amount_for_binding_count_gauge, binding_count
+from proxy.registrar.record import binding_count, binding_count_for_statistics
 from proxy.shm import table_ids
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
@@ -22,7 +22,7 @@ _PRIVATE_LOCATION_TABLE_CAPACITY: Final = 4_096
 
 def _count_contacts(payload: bytes) -> int:
     """Return the number of registered contacts in the serialized record of an AoR."""
-    return amount_for_binding_count_gauge(payload, binding_count(payload))
+    return binding_count_for_statistics(payload, binding_count(payload))
 
 
 def create_private_location_table(config: Config, name: str) -> LocationTable:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.features.lookups.http_lookup import HttpLookup, HttpLookupClient, HttpResult
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_URL_PREFIX
 from workers.settings.stir import StirSettings
@@ -18,7 +18,7 @@ def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
     checked against the real clock, not the simulated one.
     """
 
-    def start_lookup(url: str) -> PendingResult:
+    def start_lookup(url: str) -> AsyncOperation:
         from workers.settings.stir_trust import TrustStore  # needs the optional cryptography
 
         web = worker.features[HttpLookupClient]

@@ -79,7 +79,7 @@ class FakeGateways:
         if tracker is None:
             raise SipherdError("counting calls needs profiles=[...]")
         profile_table, wall = tracker.store.profiles.table, self._fake_worker.worker.wall
-        profile_table.store_peer_count(
+        profile_table.store_count_from_peer(
             GATEWAY_CALLS_PROFILE + b"\0" + name.encode(),
             _OTHER_NODE_ID,
             1,

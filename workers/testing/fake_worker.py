@@ -18,7 +18,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.local_names import ServerIdentity
 from proxy.core.next_hop.locate import NextHop, NextHopResult, hop_address_if_ip_literal
 from proxy.core.proxy_core import ProxyCore
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import DialogTracker
@@ -32,7 +32,7 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.history import HistoryEvent
 from proxy.shm.location_table import LocationTable
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
@@ -41,14 +41,14 @@ from proxy.sip.address import Address, address_with_transport, parse_hostport_wi
 from proxy.sip.message import Message, parse
 from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.transaction.layer import TransactionLayer
-from proxy.transaction.states import Stimulus
+from proxy.transaction.states import TransactionEvent
 from proxy.transaction.timers import TimerConfig
 from workers.runtime.dialogs import build_dialog_rules
 from workers.settings.policy_script import RoutingScript
 from workers.settings.storage import DialogSettings
 
 SIGNING_SECRET: Final = b"sixteen bytes or more"
-TRANSPORT_ERROR_STIMULUS: Final = int(Stimulus.TRANSPORT_ERROR)
+TRANSPORT_ERROR_STIMULUS: Final = int(TransactionEvent.TRANSPORT_ERROR)
 START_UNIX_TIME_MS: Final = 1_700_000_000_000
 
 
@@ -116,7 +116,7 @@ class FakeWorker:
         self.location = LocationTable.create(str(directory / "location.table"), 1000)
         self.process_table = ProcessTable.create(None, 4, measures.SHM_COLUMNS_FOR_ALL_METRICS)
         self.counters = self.process_table.counters(3)
-        self.rate_limit_table = RateLimitTable.create(None, 64, PipeTiming())
+        self.rate_limit_table = RateLimitTable.create(None, 64, RateLimitTiming())
         self.dialogs = dialogs
         self.node_id = 1
         self.cluster = cluster
@@ -173,7 +173,7 @@ class FakeWorker:
         )
         self.worker = create_worker_context(
             self.layer,
-            Signer(SIGNING_SECRET),
+            BranchAndRouteSigner(SIGNING_SECRET),
             identity,
             self.location,
             self.registrar_rules,

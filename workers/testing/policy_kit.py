@@ -35,7 +35,7 @@ import orjson
 from proxy.api.password_source import PolicyPasswordSource
 from proxy.api.policy_tasks import PolicyEventHandlers
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, UDP
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.errors import BadMessage, SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
@@ -107,7 +107,7 @@ class _FakeDatabase:
         """Run SQL statements such as CREATE TABLE and INSERT to fill the database."""
         self.connection.executescript(statements)
 
-    def ask(self, kind: int, fields: FieldValues, pending: PendingResult, seconds: float) -> None:
+    def ask(self, kind: int, fields: FieldValues, pending: AsyncOperation, seconds: float) -> None:
         """Run a policy's SQL query and complete the future `pending` with its result at once.
 
         `kind` is the `QueryKind`, and `fields` holds the encoded statement and its values, which
@@ -176,7 +176,7 @@ class FakeUsers:
         self.passwords = passwords
         self.aliases: dict[str, str] = {}
 
-    def ask(self, kind: bytes, fields: list[bytes | None], pending: PendingResult) -> None:
+    def ask(self, kind: bytes, fields: list[bytes | None], pending: AsyncOperation) -> None:
         """Run a subscriber or alias query and complete the future `pending` with its result at
         once.
 

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from proxy.shm.event_file import EventFile
+from proxy.shm.event_file import EventRingFile
 from workers.tables.persistent import attach_existing_file
 
-FileT = TypeVar("FileT", bound=EventFile)
+FileT = TypeVar("FileT", bound=EventRingFile)
 
 
 def open_event_file(

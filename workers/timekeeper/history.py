@@ -18,7 +18,7 @@ from proxy.dialog.layout import (
 )
 from proxy.errors import ShmError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
-from proxy.registrar.binding import decode as decode_bindings
+from proxy.registrar.binding import decode_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.history_events import expiry_event
 from proxy.registrar.layout import TOMBSTONE_FLAG

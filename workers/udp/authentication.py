@@ -16,12 +16,12 @@ import orjson
 
 from proxy.api.password_source import PolicyPasswordSource
 from proxy.core.context import WorkerContext
-from proxy.core.pending import PendingResult, TimedOutResult
+from proxy.core.pending import AsyncOperation, TimedOutResult
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.auth.nonce import DigestNonceIssuer
-from proxy.features.auth.required_tables import RequiredTables, mark_table_as_read
+from proxy.features.auth.required_tables import RejectUntilTablesLoaded, mark_table_as_read
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import (
     ALIAS_QUERY_KIND,
@@ -36,7 +36,7 @@ from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
-from workers.runtime.worker_sync import confirm_latest_data_applied
+from workers.runtime.worker_sync import confirm_table_cache_refresh
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import build_auth_rules
 from workers.tables.users import (
@@ -73,7 +73,7 @@ _MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within 
 # interval between checks of which digest hashes the users have
 _STORED_HA1_TYPES_QUERY_INTERVAL_S: Final = 300.0
 
-StorageQueryFunction = Callable[[int, list[ColumnValue], PendingResult], None]
+StorageQueryFunction = Callable[[int, list[ColumnValue], AsyncOperation], None]
 
 
 class DatabaseTableCacheLoader:
@@ -155,11 +155,11 @@ class DatabaseTableCacheLoader:
         if auth is not None and auth.uses_policy_passwords:
             self.are_digest_algorithms_known = True
             return
-        pending = PendingResult()
+        pending = AsyncOperation()
         pending.waiter = _QueryCallbackAdapter(self.on_digest_algorithm_query_result)
         self.query_sender(QueryKind.READ_STORED_HA1_ALGORITHMS, [], pending)
 
-    def on_digest_algorithm_query_result(self, pending: PendingResult) -> None:
+    def on_digest_algorithm_query_result(self, pending: AsyncOperation) -> None:
         """Choose the digest algorithms to offer, once the database has reported which hashes it
         stores.
 
@@ -215,7 +215,7 @@ class DatabaseTableCacheLoader:
         while self.unfinished_shm_write_count or self.table_ids_loading_from_shm:
             yield
             self.apply_updates_from_shared_memory()
-        confirm_latest_data_applied(self.process_context, reply_address)
+        confirm_table_cache_refresh(self.process_context, reply_address)
 
     def _run_incrementally(self, steps: Iterator[None]) -> None:
         """Run a long task, given as a generator, without delaying SIP messages.
@@ -261,7 +261,9 @@ class DatabaseTableCacheLoader:
         if isinstance(result, TimedOutResult):
             self.next_query_at_by_table[list_id] = self.worker.now + _TIMED_OUT_QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
-            if RequiredTables not in self.worker.features:  # else the usual, short delay applies
+            if (
+                RejectUntilTablesLoaded not in self.worker.features
+            ):  # else the usual, short delay applies
                 self.next_query_at_by_table[list_id] = self.worker.now + _MISSING_TABLE_RETRY_S
             shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
             if not shared_lists.generation(list_index):
@@ -348,7 +350,7 @@ class _IncrementalTaskTimer(TimerOwner):
             return
 
 
-class _PendingTableQuery(PendingResult):
+class _PendingTableQuery(AsyncOperation):
     """A pending database query for the domain, address or dialplan list, whose result is used even
     if it arrives after the timeout.
     """
@@ -363,21 +365,21 @@ class _PendingTableQuery(PendingResult):
         If the query times out, this is called with `TIMED_OUT`, and a second time if the database
         still responds.
         """
-        PendingResult.finish(self, result)
+        AsyncOperation.finish(self, result)
         self.callback(result)
 
 
 class _QueryCallbackAdapter:
     """Calls a plain function when a database query finishes.
 
-    A query's future (`PendingResult`) notifies its waiter by calling the waiter's `resume` method.
+    A query's future (`AsyncOperation`) notifies its waiter by calling the waiter's `resume` method.
     This class provides that method for a callback.
     """
 
-    def __init__(self, callback: Callable[[PendingResult], None]) -> None:
+    def __init__(self, callback: Callable[[AsyncOperation], None]) -> None:
         self.callback = callback
 
-    def resume(self, pending: PendingResult) -> None:
+    def resume(self, pending: AsyncOperation) -> None:
         """Pass `pending`, the future of a database query that has completed or timed out, to the
         callback.
         """
@@ -396,7 +398,7 @@ def setup_database_access(
     settings = process_context.config.auth
     user_cache = build_query_cache(process_context.config.auth, tables)
 
-    def ask_kind(kind: bytes, fields: list[ColumnValue], pending: PendingResult) -> None:
+    def ask_kind(kind: bytes, fields: list[ColumnValue], pending: AsyncOperation) -> None:
         send_query(_USER_QUERY_KINDS[kind], fields, pending)
 
     ask_policy = PolicyPasswordSource(worker, ask_kind).send_user_query

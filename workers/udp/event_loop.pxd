@@ -10,7 +10,7 @@ from workers.udp.dispatch cimport CallDispatcher
 from workers.udp.loop_io cimport BatchSocket, Poller
 from workers.udp.stream_sender cimport StreamSender
 from workers.udp.traffic cimport TrafficStats
-from workers.system.wakeups cimport WakerOfChangeRingReaders
+from workers.system.wakeups cimport ChangeReaderWaker
 
 cdef int DATAGRAMS_FROM_OTHER_WORKERS, WORKER_WAKEUPS_BY_IPC_MESSAGE
 cdef int DATAGRAMS_READ_FOR_OTHER_WORKER
@@ -37,7 +37,7 @@ cdef class WorkerEventLoop:
     cdef readonly CallDispatcher call_dispatcher
     cdef readonly Inbox ipc_inbox
     cdef readonly int wake_fd
-    cdef readonly WakerOfChangeRingReaders waker_for_table_change_readers
+    cdef readonly ChangeReaderWaker waker_for_table_change_readers
     cdef readonly object resolver
     cdef dict active_dns_lookups, waiting_lookups_by_dns_query
     cdef readonly FloodGuard flood_guard

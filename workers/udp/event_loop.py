@@ -31,8 +31,8 @@ from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.transaction.layer import QueuedOutgoingDatagram
-from proxy.transaction.states import Stimulus
-from workers.system.wakeups import WakerOfChangeRingReaders
+from proxy.transaction.states import TransactionEvent
+from workers.system.wakeups import ChangeReaderWaker
 from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
 from workers.udp.stream_sender import StreamSender
 from workers.udp.traffic import TrafficStats
@@ -61,7 +61,7 @@ _TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
 _EPOLL_INTERVAL_UNDER_LOAD_S = 0.005
 _EVENT_COUNT_IF_NOT_POLLED = -1
 _MAX_MESSAGE_BYTES_IN_LOG = 80  # bytes of a message shown in the log
-TRANSPORT_ERROR_STIMULUS = int(Stimulus.TRANSPORT_ERROR)
+TRANSPORT_ERROR_STIMULUS = int(TransactionEvent.TRANSPORT_ERROR)
 
 
 class WorkerEventLoop:
@@ -76,7 +76,7 @@ class WorkerEventLoop:
         call_dispatcher: CallDispatcher,
         ipc_inbox: Inbox,
         wake_fd: int,
-        waker_for_table_change_readers: WakerOfChangeRingReaders,
+        waker_for_table_change_readers: ChangeReaderWaker,
         resolver: DnsResolver,
         poller: Poller,
     ) -> None:
@@ -316,7 +316,7 @@ class WorkerEventLoop:
             self.oldest_backlog_wait_ns / 1e9,
         )
         shedder.observe_queue_delay(delay_s, backlog_delay_s, self.worker.now)
-        shedder.set_age_cutoffs(delay_s, backlog_delay_s, now_ns)
+        shedder.update_stale_message_cutoffs(delay_s, backlog_delay_s, now_ns)
 
     def _read_other_worker_sockets(
         self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]
@@ -395,7 +395,7 @@ class WorkerEventLoop:
         batch of their own, because a batch is reordered by listener, transport and size.
         """
         layer = self.transaction_layer
-        acks = layer.pop_postponable_acks() if layer.has_queued_failure_ack else None
+        acks = layer.pop_failure_acks_to_send_last() if layer.has_queued_failure_ack else None
         outbox, layer.outbox = layer.outbox, []
         self._send_batch(outbox)
         if acks:

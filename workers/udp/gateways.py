@@ -18,7 +18,7 @@ from workers.runtime.gateways import (
 )
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS, build_media_relay_sets
-from workers.runtime.worker_sync import confirm_latest_data_applied
+from workers.runtime.worker_sync import confirm_table_cache_refresh
 from workers.settings.sections import Config
 from workers.udp.media import MediaRelayListUpdater
 
@@ -108,7 +108,7 @@ class GatewayUpdater:
     def _on_gateway_reload_request(self, reply_address: bytes) -> None:
         """Load the latest gateway definitions now, and confirm this to the process that asked."""
         self.apply_updates_from_shared_memory()
-        confirm_latest_data_applied(self._process_context, reply_address)
+        confirm_table_cache_refresh(self._process_context, reply_address)
 
     def _start_outbound_registration(self, data: bytes) -> None:
         """Start an outbound registration with a carrier, as requested by the timekeeper."""

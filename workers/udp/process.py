@@ -20,8 +20,8 @@ from proxy.constants import TCP, TRANSPORT_NAMES, UDP
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.large_requests import LargeRequestTcpSelector
 from proxy.core.proxy_core import ProxyCore
-from proxy.core.signing.signer import Signer
-from proxy.features.auth.required_tables import RequiredTables
+from proxy.core.signing.signer import BranchAndRouteSigner
+from proxy.features.auth.required_tables import RejectUntilTablesLoaded
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient
@@ -107,7 +107,7 @@ class UdpWorker:
         self.transaction_layer = TransactionLayer(timers, limits.transactions)
         self.worker_context = create_worker_context(
             self.transaction_layer,
-            Signer(process_context.secret),
+            BranchAndRouteSigner(process_context.secret),
             revision.server_identity,
             _select_location_table(process_context),
             revision.registrar_rules,
@@ -272,7 +272,9 @@ class UdpWorker:
         )
         storage = process_context.config.storage
         if storage.required_tables and storage.urls:  # before sql-only, which starts the policy
-            worker.features[RequiredTables] = RequiredTables(storage.required_tables)
+            worker.features[RejectUntilTablesLoaded] = RejectUntilTablesLoaded(
+                storage.required_tables
+            )
         sql_only_client = _setup_sql_only_location_client(
             process_context, worker, self.storage_client
         )
@@ -573,7 +575,7 @@ def _select_location_table(process_context: ChildProcessContext) -> LocationTabl
 
 
 def build_router_via_registering_node(
-    process_context: ChildProcessContext, signer: Signer
+    process_context: ChildProcessContext, signer: BranchAndRouteSigner
 ) -> HomeNodeRouter | None:
     """Create the router that forwards a request via the cluster node at which the phone registered.
 

@@ -13,14 +13,14 @@ from proxy.sip.message import parse
 from proxy.sip.patching import response_address_for_closed_flow
 from proxy.streams.header_scan import is_response
 from proxy.transaction.layer import QueuedOutgoingDatagram
-from proxy.transaction.states import Stimulus
+from proxy.transaction.states import TransactionEvent
 from workers.system.wakeups import wake_inbox_owners
 
 if TYPE_CHECKING:
     from workers.tables.streams import SharedStreamTransportResources
 
 STREAMS_PROCESS_STATE_ACCEPTING = flow_states.STREAMS_PROCESS_STATE_ACCEPTING
-TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
+TRANSPORT_ERROR = int(TransactionEvent.TRANSPORT_ERROR)
 
 
 class StreamSender:

@@ -36,7 +36,7 @@ from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.agent import UserAgent, describe_message
 from loadtests.reliability.ledger.pair import ProviderPair
 from loadtests.reliability.ledger.scheduler import Scheduler
-from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
+from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraffic
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 _DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
@@ -68,7 +68,7 @@ class UserAgentSocketDriver:
         self.scheduler.now = time.monotonic()
         self._selector = selectors.DefaultSelector()
         self._sockets: dict[UserAgent, socket.socket] = {}
-        self.simulated_agents_and_calls = Traffic(self.scheduler, self._send, seed)
+        self.simulated_agents_and_calls = SimulatedTraffic(self.scheduler, self._send, seed)
         # by call: the time and a summary of each message
         self.message_log_by_call: dict[Call | None, list[tuple[float, str]]] = defaultdict(list)
         for agent in self.simulated_agents_and_calls.agents.values():

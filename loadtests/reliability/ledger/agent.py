@@ -9,7 +9,13 @@ from itertools import count
 from typing import Final
 
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import SAMPLE_AUDIO_SDP, T1, T2, TRANSACTION_TIMEOUT_S, Packet
+from loadtests.phones.wire import (
+    SAMPLE_AUDIO_SDP,
+    T1,
+    T2,
+    TRANSACTION_TIMEOUT_S,
+    ReceivedSipMessage,
+)
 from loadtests.reliability.ledger.scheduler import Scheduler
 
 DOMAIN: Final = "example.com"
@@ -23,7 +29,7 @@ _CHALLENGE_HEADER: Final = (
 )
 
 Address = tuple[str, int]
-ResponseHandler = Callable[[int, Packet | None], object]
+ResponseHandler = Callable[[int, ReceivedSipMessage | None], object]
 
 
 @dataclass(eq=False)
@@ -68,7 +74,7 @@ class Leg:
 class Transaction:
     """A client or server transaction, with the message that it retransmits."""
 
-    request: Packet
+    request: ReceivedSipMessage
     leg: Leg | None = None
     retransmission_bytes: bytes = b""
     status: int = 0  # of the latest response
@@ -93,7 +99,7 @@ class UserAgent:
         self.role, self.user, self.address, self.scheduler = role, user, address, scheduler
         self.requires_auth_for_calls = False
         self.is_offline = False
-        self.on_incoming_call: Callable[[Leg, Packet], object] = lambda leg, _: (
+        self.on_incoming_call: Callable[[Leg, ReceivedSipMessage], object] = lambda leg, _: (
             self.send_final_response(leg, 404)
         )
         self._send_callback = send
@@ -110,7 +116,7 @@ class UserAgent:
         """Process one datagram."""
         if self.is_offline:
             return
-        message = Packet(data)
+        message = ReceivedSipMessage(data)
         if message.status:
             self._on_response(message)
         elif message.method == "ACK":
@@ -141,13 +147,15 @@ class UserAgent:
         """Cancel a call that has had a provisional response."""
         assert leg.invite is not None
         self._start_client_transaction(
-            Transaction(Packet(_build_cancel_or_failure_ack("CANCEL", leg.invite.request)))
+            Transaction(
+                ReceivedSipMessage(_build_cancel_or_failure_ack("CANCEL", leg.invite.request))
+            )
         )
 
     def hang_up(self, leg: Leg) -> None:
         """Send a BYE if the leg is up."""
 
-        def on_response(status: int, _: Packet | None) -> None:
+        def on_response(status: int, _: ReceivedSipMessage | None) -> None:
             if status >= 200 or status == TIMEOUT_PSEUDO_STATUS:
                 leg.bye_status, leg.bye_completed_at = status, self.scheduler.now
 
@@ -158,7 +166,7 @@ class UserAgent:
     def reinvite(self, leg: Leg, on_final: Callable[[int], object]) -> None:
         """Send a re-INVITE, and pass its final status to `on_final`."""
 
-        def on_response(status: int, _: Packet | None) -> None:
+        def on_response(status: int, _: ReceivedSipMessage | None) -> None:
             if status >= 200 or status == TIMEOUT_PSEUDO_STATUS:
                 leg.is_reinviting = False
                 on_final(status)
@@ -182,7 +190,7 @@ class UserAgent:
         credentials header and the number of challenges so far.
         """
 
-        def on_any_response(status: int, response: Packet | None) -> None:
+        def on_any_response(status: int, response: ReceivedSipMessage | None) -> None:
             credentials = Credentials(self.user, PASSWORD)
             if (
                 response
@@ -200,7 +208,7 @@ class UserAgent:
 
         leg.local_cseq += 1
         data = self._build_request(leg, method, leg.local_cseq, headers + authorization)
-        client = Transaction(Packet(data), leg, on_response=on_any_response)
+        client = Transaction(ReceivedSipMessage(data), leg, on_response=on_any_response)
         if method == "INVITE" and not leg.invite_final_status:
             leg.invite = client
         self._start_client_transaction(client)
@@ -268,7 +276,7 @@ class UserAgent:
         if data and not self.is_offline:
             self._send_callback(self, data)
 
-    def _on_response(self, response: Packet) -> None:
+    def _on_response(self, response: ReceivedSipMessage) -> None:
         client = self._client_transactions.get((response.branch, response.method))
         if client is None:
             return
@@ -281,7 +289,7 @@ class UserAgent:
             client.status = status
             client.on_response(status, response)
 
-    def _acknowledge(self, transaction: Transaction, response: Packet) -> None:
+    def _acknowledge(self, transaction: Transaction, response: ReceivedSipMessage) -> None:
         """Send the ACK, and a BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
         leg, tag = transaction.leg, response.tag("to")
         assert leg is not None
@@ -313,7 +321,7 @@ class UserAgent:
         if is_unwanted:
             self.hang_up(leg)
 
-    def _on_invite_response(self, leg: Leg, status: int, _: Packet | None) -> None:
+    def _on_invite_response(self, leg: Leg, status: int, _: ReceivedSipMessage | None) -> None:
         if 100 <= status < 200:
             leg.on_event("ringing" if status > 100 else "trying")
         elif not leg.invite_final_status:
@@ -397,7 +405,7 @@ class UserAgent:
             elif request.method == "NOTIFY" and request.body.startswith("SIP/2.0 200"):
                 leg.on_event("transferred")
 
-    def _on_ack(self, ack: Packet) -> None:
+    def _on_ack(self, ack: ReceivedSipMessage) -> None:
         server = self._server_transactions.get(
             (ack.branch, "INVITE")
         ) or self._invite_transactions.get(_invite_key(ack))
@@ -439,16 +447,16 @@ def describe_message(agent: UserAgent, verb: str, data: bytes) -> str:
     """Return one trace line about a message, such as "north gets 200 (1 BYE)". It consists of the
     agent's name, `verb`, the status or method, and the CSeq.
     """
-    message, name = Packet(data), agent.user if agent.role == "phone" else agent.role
+    message, name = ReceivedSipMessage(data), agent.user if agent.role == "phone" else agent.role
     summary = message.start_line.removeprefix("SIP/2.0 ") if message.status else message.method
     return f"{name} {verb} {summary.removesuffix(' Status')} ({message.get('cseq')})"
 
 
-def _cseq(message: Packet) -> str:
+def _cseq(message: ReceivedSipMessage) -> str:
     return message.get("cseq").partition(" ")[0]
 
 
-def _invite_key(request: Packet) -> tuple[str, str, str]:
+def _invite_key(request: ReceivedSipMessage) -> tuple[str, str, str]:
     return request.get("call-id"), request.tag("from"), _cseq(request)
 
 
@@ -461,7 +469,7 @@ def _build_final_headers_and_body(has_sdp: bool) -> str:
     )
 
 
-def _build_cancel_or_failure_ack(method: str, invite: Packet, to: str = "") -> bytes:
+def _build_cancel_or_failure_ack(method: str, invite: ReceivedSipMessage, to: str = "") -> bytes:
     """Build the CANCEL for an INVITE, or the ACK for its failure response. For an ACK, `to` is the
     response's To header, with its tag.
     """

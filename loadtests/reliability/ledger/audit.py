@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
-from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, Traffic
+from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
 from proxy.dialog.supersession import call_key_of_cdr, cdr_precedence
 
 _RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
@@ -54,7 +54,7 @@ class AuditResult(NamedTuple):
 
 
 def audit_traffic(
-    traffic: Traffic,
+    traffic: SimulatedTraffic,
     cdr_files: Iterable[Path],
     was_unreplicated: Callable[[Call], bool],
     was_in_split_brain: Callable[[Call], bool],

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import (
     DOMAIN,
     TIMEOUT_PSEUDO_STATUS,
@@ -101,7 +101,7 @@ class Call:
         )
 
 
-class Traffic:
+class SimulatedTraffic:
     """The simulated phones, two carriers and voicemail server, and a record of all their calls."""
 
     def __init__(
@@ -197,7 +197,7 @@ class Traffic:
         return phone
 
     def _register_then_dial(self, call: Call, caller: UserAgent, phones: list[UserAgent]) -> None:
-        def on_response(status: int, _: Packet | None) -> None:
+        def on_response(status: int, _: ReceivedSipMessage | None) -> None:
             if status == 200:
                 self._register_then_dial(call, caller, phones[1:])
             elif status >= 300 or status == TIMEOUT_PSEUDO_STATUS:
@@ -268,7 +268,7 @@ class Traffic:
         leg.agent.reinvite(leg, on_final)
 
     def _transfer(self, call: Call, transferee: Leg, transferor: Leg) -> None:
-        def on_response(status: int, _: Packet | None) -> None:
+        def on_response(status: int, _: ReceivedSipMessage | None) -> None:
             if status >= 300 or status == TIMEOUT_PSEUDO_STATUS:
                 call.problems.append(f"REFER got {status}")
                 self._hang_up(call, transferee)
@@ -295,7 +295,7 @@ class Traffic:
 
     # -- The callee --------------------------------------------------------------------------------
 
-    def _on_incoming_call(self, leg: Leg, invite: Packet) -> None:
+    def _on_incoming_call(self, leg: Leg, invite: ReceivedSipMessage) -> None:
         agent, call_later = leg.agent, self.scheduler.call_later
         call = self.find_call_by_dialled_uri(invite.get("to"))
         if call is None:

@@ -18,7 +18,7 @@ cdef class UnhandledRequestAction:
     cdef bytes headers
 
 @cython.final
-cdef class Dispatcher:
+cdef class HandlerDispatcher:
     cdef dict _initial_request_handlers, _in_dialog_handlers
     cdef InitialRequestHandler _fallback_initial_handler
     cdef object _fallback_in_dialog_handler, _reply_handler

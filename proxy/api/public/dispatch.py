@@ -67,7 +67,7 @@ class UnhandledRequestAction:
         raise StopIteration
 
 
-class Dispatcher:
+class HandlerDispatcher:
     """Holds the handlers that a policy has registered, and selects the one to run for each
     request.
     """
@@ -108,7 +108,7 @@ class Dispatcher:
         method = request.method
         handler = self._initial_request_handlers.get(method)
         has_route = (
-            request.message.has(ROUTE) and len(request.relay_state.get_remaining_routes()) > 0
+            request.message.has(ROUTE) and len(request.forwarding.get_remaining_routes()) > 0
         )
         if handler is None:
             is_ping = method == "OPTIONS" and not has_route and request.is_for_us
@@ -120,7 +120,7 @@ class Dispatcher:
         if handler is None:
             return _make_default_action(request, 405, "", self._allow_header)
         if handler.adds_record_route:
-            request.relay_state.adds_record_route = True
+            request.forwarding.adds_record_route = True
         return handler.function(wrap_request(request))
 
     def _route_in_dialog(self, request: InternalRequest) -> Any:

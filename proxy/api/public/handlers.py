@@ -10,7 +10,7 @@ from proxy.api.branch_hook import BranchHandler
 from proxy.api.public.decorators import HandlerRegistration
 from proxy.api.public.dispatch import (
     ANY_METHOD,
-    Dispatcher,
+    HandlerDispatcher,
     InitialRequestHandler,
     SingleHandlerDispatcher,
 )
@@ -22,12 +22,12 @@ from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.errors import ConfigError
 from proxy.registrar.lookup import Target
 
-# the name of `Dispatcher.route` in the policy's namespace
+# the name of `HandlerDispatcher.route` in the policy's namespace
 ROUTE_FUNCTION_GLOBAL_NAME: Final = "__sipherd_policy__"
 _DECORATORS_ALLOWING_MANY_HANDLERS: Final = ("on_start", "on_event", "every")
 
 
-class Handlers:
+class PolicyHandlers:
     """The handlers that one policy has registered with decorators, wrapped so that a worker can
     call them with its internal objects.
 
@@ -61,7 +61,7 @@ class Handlers:
         }
         on_reply = self._single_handler_of_kind("on_reply")
         on_branch = self._single_handler_of_kind("on_branch")
-        dispatcher = Dispatcher(
+        dispatcher = HandlerDispatcher(
             initial_handlers, in_dialog, on_reply, "accept_quality_report" in used_names
         )
         on_every_request = self._single_handler_of_kind("on_every_request")

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.api.public.values cimport decode_text, encode_text, header_line
 from proxy.core.header_changes cimport HeaderChanges
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.reply cimport Reply
 from proxy.sip.headers cimport split_commas
 from proxy.sip.message cimport Message
@@ -11,7 +11,7 @@ cdef Py_ssize_t _MAX_CACHED_HEADER_NAMES
 
 @cython.final
 cdef class Headers:
-    cdef Relay _forwarded_request
+    cdef ForwardingState _forwarded_request
     cdef Reply _forwarded_response
     cdef Message _received_message
     cdef Message _underlying_sip_message(self)
@@ -23,7 +23,7 @@ cdef class Headers:
     cdef list _values(self, bytes name)
 
 @cython.locals(view=Headers)
-cpdef Headers create_headers_view(Relay relay, Reply reply, Message received)
+cpdef Headers create_headers_view(ForwardingState forwarding, Reply reply, Message received)
 @cython.locals(lines=bytes)
 cpdef bytes header_lines(object headers)
 cdef int _cached_header_id(object name) except -1

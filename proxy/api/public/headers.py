@@ -10,7 +10,7 @@ import cython
 
 from proxy.api.public.values import decode_text, encode_text, header_line
 from proxy.core.header_changes import HeaderChanges, header_name_key
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.reply import Reply
 from proxy.sip.header_ids import header_id
 from proxy.sip.headers import split_commas
@@ -57,7 +57,7 @@ class Headers:
 
     def __init__(self) -> None:
         # exactly one of the three is set
-        self._forwarded_request: Relay | None
+        self._forwarded_request: ForwardingState | None
         self._forwarded_response: Reply | None
         self._received_message: Any
         raise TypeError("headers come from a message, as in request.headers")
@@ -231,13 +231,13 @@ class Headers:
 
 
 def create_headers_view(
-    relay: Relay | None, reply: Reply | None, received: Message | None
+    forwarding: ForwardingState | None, reply: Reply | None, received: Message | None
 ) -> Headers:
     """Create the `sipherd.Headers` object for a request being forwarded (`relay`), a response being
     forwarded (`reply`) or a read-only message (`received`).
     """
     view = Headers.__new__(Headers)
-    view._forwarded_request = relay
+    view._forwarded_request = forwarding
     view._forwarded_response = reply
     view._received_message = received
     return view

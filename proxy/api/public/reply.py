@@ -22,7 +22,7 @@ from proxy.api.public.values import (
     wrap_target,
 )
 from proxy.constants import reason_phrase
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.core.reply import Reply as InternalReply
 from proxy.core.request import ServerRequest
 from proxy.core.runner import PolicyRunner
@@ -289,7 +289,7 @@ class RelayResult:
 
     def __await__(self) -> Generator[Any, None, RelayResult]:
         outcome = self._internal_result
-        if isinstance(outcome, PendingResult) and not outcome.is_done:
+        if isinstance(outcome, AsyncOperation) and not outcome.is_done:
             yield outcome
         return self
 

@@ -16,7 +16,7 @@ from proxy.api.request cimport Request as InternalRequest
 from proxy.api.request cimport try_authenticate_fast
 from proxy.api.slots cimport known
 from proxy.core.default_target cimport default_target
-from proxy.core.outcome cimport Outcome
+from proxy.core.outcome cimport RelayOutcome
 from proxy.features.gateways.failover cimport relay_to as relay_to_gateways
 from proxy.registrar.lookup cimport Target as InternalTarget
 from proxy.sip.grammar cimport as_text
@@ -44,7 +44,7 @@ cdef list _unwrap_targets(object targets)
 cdef list _set_next_hop_and_socket(
     InternalRequest request, list targets, object next_hop, object socket
 )
-@cython.locals(outcome=Outcome)
-cdef Outcome _result_for_empty_targets(InternalRequest request)
+@cython.locals(outcome=RelayOutcome)
+cdef RelayOutcome _result_for_empty_targets(InternalRequest request)
 cdef bint _is_ack(InternalRequest request) except -1
 cdef object _unwrap_gateways(object gateways)

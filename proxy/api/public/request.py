@@ -33,9 +33,9 @@ from proxy.api.public.values import (
 )
 from proxy.api.request import Request as InternalRequest
 from proxy.api.request import follow_if_redirected, try_authenticate_fast
-from proxy.core.outcome import Outcome
+from proxy.core.outcome import RelayOutcome
 from proxy.core.policy_acks import relay_ack
-from proxy.core.policy_usage import MustAwaitWrapper
+from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
@@ -112,7 +112,9 @@ class Request(RequestEditor):
             awaitable = authenticate(
                 self._request, encoded_realm, www, check_user, encoded_password
             )
-            return ResultConvertingAwaitable(MustAwaitWrapper("authorize", awaitable), wrap_user)
+            return ResultConvertingAwaitable(
+                MissingAwaitDetector("authorize", awaitable), wrap_user
+            )
         return _make_authorization(self._request, encoded_realm, www, check_user)
 
     def challenge(self, realm: str | None = None, *, www: bool | None = None) -> None:
@@ -158,7 +160,7 @@ class Request(RequestEditor):
             if await request.check_trusted() or await request.authorize():
                 await request.relay_to("carriers")
         """
-        return MustAwaitWrapper("check_trusted", find_trusted_peer(self))
+        return MissingAwaitDetector("check_trusted", find_trusted_peer(self))
 
     # -- finding targets ---------------------------------------------------------------------------
 
@@ -464,7 +466,7 @@ class Request(RequestEditor):
         """
         awaitable = follow_if_redirected(self._request, unwrap_relay_result(result), max_redirects)
         return ResultConvertingAwaitable(
-            MustAwaitWrapper("follow_redirect", awaitable), self._to_public_relay_result
+            MissingAwaitDetector("follow_redirect", awaitable), self._to_public_relay_result
         )
 
     # -- dialogs ----------------------------------------------------------------------------------
@@ -486,7 +488,7 @@ class Request(RequestEditor):
     @property
     def from_caller(self) -> bool:
         """False if this is an in-dialog request that the callee has sent; else True."""
-        return self._request.relay_state.is_sent_by_caller
+        return self._request.forwarding.is_sent_by_caller
 
     @property
     def dialog(self) -> Dialog | None:
@@ -617,7 +619,7 @@ class Request(RequestEditor):
         """
         on_leave = "cancel" if cancel_on_hang_up else "go on"
         awaitable = transfer_call(self._request, on_leave, notify, music, renegotiate)
-        return MustAwaitWrapper("transfer", awaitable)
+        return MissingAwaitDetector("transfer", awaitable)
 
     def park(
         self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = ""
@@ -654,7 +656,7 @@ class Request(RequestEditor):
                 request.reply(404)
         """
         awaitable = retrieve_parked_call(self._request, encode_text(slot), other_domains)
-        return MustAwaitWrapper("unpark", awaitable)
+        return MissingAwaitDetector("unpark", awaitable)
 
     def pick_up(self, user: str, *, other_domains: bool = False) -> Awaitable[bool]:
         """Connect this INVITE to a call that is ringing at another user (call pickup).
@@ -696,7 +698,7 @@ class Request(RequestEditor):
             if not await request.accept_subscription():
                 request.reply(489)
         """
-        return MustAwaitWrapper(
+        return MissingAwaitDetector(
             "accept_subscription", handle_blf_subscribe(self._request, other_domains)
         )
 
@@ -713,7 +715,7 @@ class Request(RequestEditor):
         return self._request.take_report()
 
     def __repr__(self) -> str:
-        return f"<Request {self.method} {decode_text(self._request.relay_state.request_uri)}>"
+        return f"<Request {self.method} {decode_text(self._request.forwarding.request_uri)}>"
 
 
 @cython.no_gc
@@ -826,7 +828,7 @@ def _set_next_hop_and_socket(
         for feature in request.worker.features.hooks_for_before_relay:
             feature.before_relay(request, None)
         request._dialog()
-        targets = [default_target(request.relay_state, request.has_own_route)]
+        targets = [default_target(request.forwarding, request.has_own_route)]
     for target in targets:
         if next_hop is not None:
             target.next_hop = validate_and_encode_next_hop(next_hop)
@@ -837,13 +839,13 @@ def _set_next_hop_and_socket(
     return targets
 
 
-def _result_for_empty_targets(request: InternalRequest) -> Outcome:
+def _result_for_empty_targets(request: InternalRequest) -> RelayOutcome:
     """Return a failed result (480) for a `relay` with an empty list of targets. The caller gets the
     480 only if the handler does not reply or relay again.
     """
-    request.count_policy_operation()
+    request.count_async_operation()
     request.fallback_response_status = 480
     request.rejected_by = REJECTED_NO_REGISTERED_PHONE
-    outcome = Outcome()
+    outcome = RelayOutcome()
     outcome.end(487 if request.cancelled else 480)
     return outcome

@@ -121,7 +121,7 @@ class RequestEditor(RequestFields):
         Example:
             saved = request.save_changes()
         """
-        return checkpoint_request_changes(self._request.relay_state, self._request.message)
+        return checkpoint_request_changes(self._request.forwarding, self._request.message)
 
     def restore_changes(self, saved: SavedChanges, target: Target | None = None) -> None:
         """Undo all changes to the Request-URI, the headers and the body since `save_changes`.
@@ -138,10 +138,10 @@ class RequestEditor(RequestFields):
             request.restore_changes(saved)
             await request.relay_to("backup")
         """
-        request, relay = self._request, self._request.relay_state
+        request, forwarding = self._request, self._request.forwarding
         core_target = None if target is None else unwrap_target(target)
-        uri = roll_back_request_changes(relay, request.message, saved, core_target)
-        if uri != relay.request_uri:
+        uri = roll_back_request_changes(forwarding, request.message, saved, core_target)
+        if uri != forwarding.request_uri:
             request.set_request_uri(uri)
 
     def remove_routes(self) -> None:
@@ -151,13 +151,13 @@ class RequestEditor(RequestFields):
             request.remove_routes()
             request.relay(request.lookup())
         """
-        relay = self._request.relay_state
-        if not relay.message.has(ROUTE) and not relay.remaining_routes:
+        forwarding = self._request.forwarding
+        if not forwarding.message.has(ROUTE) and not forwarding.remaining_routes:
             return
-        relay.get_loop_hash()  # compute it now, because it covers the Route as received
-        relay.own_route_count = len(relay.message.values(ROUTE))
-        relay.drops_last_route_value = False
-        relay.remaining_routes = []
+        forwarding.get_loop_hash()  # compute it now, because it covers the Route as received
+        forwarding.own_route_count = len(forwarding.message.values(ROUTE))
+        forwarding.drops_last_route_value = False
+        forwarding.remaining_routes = []
 
     def remove_identity(self) -> int:
         """Remove P-Asserted-Identity, P-Preferred-Identity and Remote-Party-ID.
@@ -239,8 +239,8 @@ class RequestEditor(RequestFields):
         if request.message.wants_rport() or request.reply_address() is request.source:
             return
         request.message.force_rport()
-        request.relay_state.top_via = b""
-        request.relay_state.top_via_with_received()
+        request.forwarding.top_via = b""
+        request.forwarding.top_via_with_received()
         if request.server_transaction is not None:
             request.server_transaction.set_address(request.source)
 

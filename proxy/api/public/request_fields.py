@@ -114,12 +114,12 @@ class RequestFields(Server):
     @property
     def headers(self) -> Headers:
         """The headers by name. Changes apply to the forwarded request."""
-        return create_headers_view(self._request.relay_state, None, None)
+        return create_headers_view(self._request.forwarding, None, None)
 
     @property
     def body(self) -> bytes:
         """The body, including changes by the policy; empty if there is none."""
-        return self._request.relay_state.message.body
+        return self._request.forwarding.message.body
 
     @property
     def sdp(self) -> Sdp:
@@ -141,9 +141,9 @@ class RequestFields(Server):
             request.change_from(user="anonymous")
             request.log("caller withheld", caller=before.from_uri.user)
         """
-        relay = self._request.relay_state
-        start_line = encode_text(self.method) + b" " + relay.request_uri + b" SIP/2.0"
-        return build_snapshot(start_line, self.headers, relay.message.body)
+        forwarding = self._request.forwarding
+        start_line = encode_text(self.method) + b" " + forwarding.request_uri + b" SIP/2.0"
+        return build_snapshot(start_line, self.headers, forwarding.message.body)
 
     @property
     def values(self) -> dict[Any, Any]:
@@ -263,28 +263,28 @@ class RequestFields(Server):
     @property
     def has_route(self) -> bool:
         """True if Route entries remain after this server's own were removed."""
-        return len(self._request.relay_state.get_remaining_routes()) > 0
+        return len(self._request.forwarding.get_remaining_routes()) > 0
 
     @property
     def next_hop(self) -> Uri:
         """The URI to which `relay()` without targets would send the request, taken from its Route
         or its Request-URI.
         """
-        relay = self._request.relay_state
+        forwarding = self._request.forwarding
         self._request._dialog()  # a tracked dialog knows the real address of a party behind NAT
-        return wrap_uri(relay.next_hop(target_for_request_uri(relay)))
+        return wrap_uri(forwarding.next_hop(target_for_request_uri(forwarding)))
 
     def _message_to_forward(self) -> Message:
-        return self._request.relay_state.message
+        return self._request.forwarding.message
 
     def _name_addr(self, header: int) -> NameAddr:
         """Return From or To as it would be forwarded."""
-        relay = self._request.relay_state
+        forwarding = self._request.forwarding
         new_value = (
             b""
-            if relay.pending_header_changes is None
-            else relay.pending_header_changes.changed_value(header)
+            if forwarding.pending_header_changes is None
+            else forwarding.pending_header_changes.changed_value(header)
         )
         return parse_name_addr(
-            new_value or relay.message.value(relay.message.first_header_index(header))
+            new_value or forwarding.message.value(forwarding.message.first_header_index(header))
         )

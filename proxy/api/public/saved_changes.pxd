@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.header_changes cimport HeaderChanges
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 
@@ -12,10 +12,10 @@ cdef class SavedChanges:
     cdef tuple _header_edits
 
 @cython.locals(changes=HeaderChanges, saved=SavedChanges)
-cpdef SavedChanges checkpoint_request_changes(Relay relay, Message received)
+cpdef SavedChanges checkpoint_request_changes(ForwardingState forwarding, Message received)
 @cython.locals(changes=HeaderChanges)
 cpdef bytes roll_back_request_changes(
-    Relay relay, Message received, SavedChanges saved, Target target
+    ForwardingState forwarding, Message received, SavedChanges saved, Target target
 )
-cdef _restore_headers(Relay relay, HeaderChanges changes, SavedChanges saved, bint keeps_from_to)
+cdef _restore_headers(ForwardingState forwarding, HeaderChanges changes, SavedChanges saved, bint keeps_from_to)
 cdef _copy_header_changes_to_target(HeaderChanges changes, SavedChanges saved, Target target)

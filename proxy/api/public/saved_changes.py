@@ -8,7 +8,7 @@ from __future__ import annotations
 import cython
 
 from proxy.core.header_changes import HeaderChanges, header_name_key
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import (
     AUTHORIZATION,
@@ -58,31 +58,31 @@ class SavedChanges:
         raise TypeError("saved changes come from request.save_changes()")
 
 
-def checkpoint_request_changes(relay: Relay, received: Message) -> SavedChanges:
+def checkpoint_request_changes(forwarding: ForwardingState, received: Message) -> SavedChanges:
     """Return a checkpoint of the policy's changes to a request, for `roll_back_request_changes`.
 
     `relay` is the request's forwarding state, which holds the changes. `received` is the request as
     it arrived.
     """
-    changes = relay.pending_header_changes
+    changes = forwarding.pending_header_changes
     saved = SavedChanges.__new__(SavedChanges)
     saved._received_message = received
-    saved._message_with_body_set_by_policy = relay.message
-    saved._request_uri = relay.request_uri
+    saved._message_with_body_set_by_policy = forwarding.message
+    saved._request_uri = forwarding.request_uri
     saved._added_header_lines = [] if changes is None else list(changes.lines_to_insert)
     saved._header_edits = () if changes is None else changes.line_edits
     return saved
 
 
 def roll_back_request_changes(
-    relay: Relay, received: Message, saved: SavedChanges, target: Target | None
+    forwarding: ForwardingState, received: Message, saved: SavedChanges, target: Target | None
 ) -> bytes:
     """Undo the policy's header and body changes since the checkpoint `saved`.
 
     Return the Request-URI as it was at the checkpoint.
 
     Args:
-        relay: The request's forwarding state, which holds the policy's changes.
+        forwarding: The request's forwarding state, which holds the policy's changes.
         received: The request as it arrived. ValueError is raised if `saved` is from another
             request.
         saved: The result of `checkpoint_request_changes`.
@@ -91,21 +91,21 @@ def roll_back_request_changes(
     """
     if saved._received_message is not received:
         raise ValueError("these changes were saved from another request")
-    changes = relay.pending_header_changes
+    changes = forwarding.pending_header_changes
     if changes is not None and (
         changes.lines_to_insert != saved._added_header_lines
         or changes.line_edits != saved._header_edits
     ):
         if target is not None:
             _copy_header_changes_to_target(changes, saved, target)
-        _restore_headers(relay, changes, saved, target is not None)
+        _restore_headers(forwarding, changes, saved, target is not None)
     if target is None:
-        relay.message = saved._message_with_body_set_by_policy
+        forwarding.message = saved._message_with_body_set_by_policy
     return saved._request_uri
 
 
 def _restore_headers(
-    relay: Relay, changes: HeaderChanges, saved: SavedChanges, keeps_from_to: bool
+    forwarding: ForwardingState, changes: HeaderChanges, saved: SavedChanges, keeps_from_to: bool
 ) -> None:
     edits = dict(saved._header_edits)
     for index, value in changes.line_edits:
@@ -114,7 +114,7 @@ def _restore_headers(
             edits[index] = value
         elif header in (FROM, TO):  # earlier branches still need their responses rewritten
             edits.setdefault(index, changes.message.value(index))
-            relay.cached_route_params_for_caller = None
+            forwarding.cached_route_params_for_caller = None
     changes.lines_to_insert = list(saved._added_header_lines)
     changes.line_edits = tuple(edits.items())
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.next_hop.locate import NextHop, NextHopResult, next_hop
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.errors import NextHopUnreachable
 from proxy.registrar.domains import is_ip_address
 from proxy.sip.headers import parse_name_addr
@@ -25,7 +25,7 @@ _DNS_TIMEOUT_S: Final = 2.0
 MAX_PENDING_DNS_LOOKUPS: Final = 32
 
 
-class RouteHostDnsLookup(PendingResult):
+class RouteHostDnsLookup(AsyncOperation):
     """A pending DNS lookup of a Route entry's host name."""
 
     pending_lookup_count = 0
@@ -49,7 +49,7 @@ def _top_route_hop_to_resolve(request: ServerRequest) -> NextHop | None:
     The lookup shows whether the name is this server's. The result is None for an IP address or a
     URI with a user part.
     """
-    routes = request.relay_state.get_remaining_routes()
+    routes = request.forwarding.get_remaining_routes()
     if not routes or RouteHostDnsLookup.pending_lookup_count >= MAX_PENDING_DNS_LOOKUPS:
         return None
     uri = parse_uri(parse_name_addr(routes[0]).uri)
@@ -68,9 +68,9 @@ def _pop_route_if_local(request: ServerRequest, dns_result: Any) -> bool:
         identity.is_listening_address(hop.host, hop.port) for hop in dns_result.targets
     ):
         return False
-    relay = request.relay_state
-    relay.own_route_count += 1
-    relay.remaining_routes, relay.loop_hash = None, -1
+    forwarding = request.forwarding
+    forwarding.own_route_count += 1
+    forwarding.remaining_routes, forwarding.loop_hash = None, -1
     request.preprocess_route()
     return True
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import cython
 
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
@@ -45,7 +45,7 @@ _token_buffer = BytesBuilder()
 
 
 def encrypt_token(
-    signer: Signer, context: bytes, plaintexts: list[bytes], compress: bool = False
+    signer: BranchAndRouteSigner, context: bytes, plaintexts: list[bytes], compress: bool = False
 ) -> bytes:
     """Encrypt a list of strings into a URI-safe token that only this cluster can decrypt.
 
@@ -66,7 +66,7 @@ def encrypt_token(
 
 
 def decrypt_token(
-    signer: Signer, context: bytes, token: bytes, is_compressed: bool = False
+    signer: BranchAndRouteSigner, context: bytes, token: bytes, is_compressed: bool = False
 ) -> list[bytes]:
     """Return the list of strings that `encrypt_token` has put into `token`. The list is empty if
     the token is forged, or was encrypted for another `context`, such as another Call-ID.
@@ -119,7 +119,7 @@ def _encode_base64(raw: bytearray) -> bytes:
     return immutable_copy(text)[: (4 * size + 2) // 3]
 
 
-def _apply_keystream(signer: Signer, mac: int, token: bytearray) -> int:
+def _apply_keystream(signer: BranchAndRouteSigner, mac: int, token: bytearray) -> int:
     """Encrypt or decrypt the bytes after the MAC in place, by XOR with the keystream."""
     for offset in range(_MAC_BYTES, len(token), 8):
         _xor_word(token, offset, signer.token_keystream(mac, offset // 8 - 1))

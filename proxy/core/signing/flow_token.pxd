@@ -2,7 +2,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.string cimport memcpy
 
-from proxy.core.signing.signer cimport Signer, matches_hex16, put_hex16
+from proxy.core.signing.signer cimport BranchAndRouteSigner, matches_hex16, put_hex16
 from proxy.sip.grammar cimport Bytes, slice_bytes, find_byte, find_text, slice_equals, scan_number
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
@@ -43,19 +43,19 @@ cdef inline bytes _unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssiz
     put_flow_address(PyBytes_AS_STRING(result), <Bytes>tokens + start, end - start, True)
     return result
 
-cpdef bytes flow_token(Signer signer, bytes param_prefix, bytes call_id, bytes contact,
+cpdef bytes flow_token(BranchAndRouteSigner signer, bytes param_prefix, bytes call_id, bytes contact,
     bytes real_address)
 @cython.locals(offset=int, start=int, end=int, real_address=bytes)
 cpdef bytes nat_address_from_flow_tokens(
-    Signer signer, bytes tokens, bytes param_prefix, bytes call_id, bytes contact
+    BranchAndRouteSigner signer, bytes tokens, bytes param_prefix, bytes call_id, bytes contact
 )
 @cython.locals(p=Bytes, start=int, end=int, size=int, params_start=int, port=int, uri=Uri)
 cdef unsigned long long _flow_token_mac(
-    Signer signer, bytes call_id, bytes contact, bytes real_address
+    BranchAndRouteSigner signer, bytes call_id, bytes contact, bytes real_address
 ) except? 0
 @cython.locals(index=int, start=Py_ssize_t, offset=Py_ssize_t, value=bytes, token=bytes)
 cpdef tuple edits_adding_callee_flow_token(
-    Signer signer, bytes route, Message response, bytes contact, bytes real_address
+    BranchAndRouteSigner signer, bytes route, Message response, bytes contact, bytes real_address
 )
 @cython.locals(hostport=bytes, params=bytes, host=bytes, port=bytes, uri=bytes)
 cpdef bytes contact_with_address(bytes contact, bytes real_address)

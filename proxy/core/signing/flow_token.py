@@ -16,7 +16,7 @@ import re
 import cython
 
 from proxy.constants import SIP_PORT
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, uri_with
@@ -47,7 +47,11 @@ _TRANSPORT_PARAMS_PATTERN = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re
 
 
 def flow_token(
-    signer: Signer, param_prefix: bytes, call_id: bytes, contact: bytes, real_address: bytes
+    signer: BranchAndRouteSigner,
+    param_prefix: bytes,
+    call_id: bytes,
+    contact: bytes,
+    real_address: bytes,
 ) -> bytes:
     """Build a flow token: a signed Record-Route parameter with the real address of a party.
 
@@ -60,7 +64,7 @@ def flow_token(
 
 
 def nat_address_from_flow_tokens(
-    signer: Signer, tokens: bytes, param_prefix: bytes, call_id: bytes, contact: bytes
+    signer: BranchAndRouteSigner, tokens: bytes, param_prefix: bytes, call_id: bytes, contact: bytes
 ) -> bytes:
     """Return a party's real (NAT) address from the flow tokens in a Route entry. The result is
     empty if no token is validly signed for this Call-ID and Contact.
@@ -84,7 +88,9 @@ def nat_address_from_flow_tokens(
     return b""
 
 
-def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, real_address: bytes) -> int:
+def _flow_token_mac(
+    signer: BranchAndRouteSigner, call_id: bytes, contact: bytes, real_address: bytes
+) -> int:
     """Return the message authentication code (MAC) of a flow token. It covers the Call-ID, the host
     and port of the Contact, and the party's NAT address `real_address`.
     """
@@ -105,7 +111,11 @@ def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, real_address
 
 
 def edits_adding_callee_flow_token(
-    signer: Signer, route: bytes, response: Message, contact: bytes, real_address: bytes
+    signer: BranchAndRouteSigner,
+    route: bytes,
+    response: Message,
+    contact: bytes,
+    real_address: bytes,
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the header edits that add the callee's flow token to a response's Record-Route.
 
@@ -129,7 +139,9 @@ def edits_adding_callee_flow_token(
     return ((index, value[:offset] + token + value[offset:]),)
 
 
-def callee_contact_token(signer: Signer, message: Message, contact: bytes, host: bytes) -> bytes:
+def callee_contact_token(
+    signer: BranchAndRouteSigner, message: Message, contact: bytes, host: bytes
+) -> bytes:
     """Return a signed Record-Route parameter which proves that a Contact came from the callee.
 
     A caller could dial a new number by putting it into the Request-URI of an in-dialog request.

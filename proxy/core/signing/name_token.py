@@ -11,7 +11,7 @@ the same way.
 from __future__ import annotations
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.errors import BadMessage
 from proxy.sip.headers import parse_contacts
 
@@ -20,7 +20,10 @@ CALLER_CONTACT_TOKEN_PARAM = b";caller-at="
 
 
 def encode_from_to_token(
-    signer: Signer, call_id: bytes, values: list[bytes], param_prefix: bytes = FROM_TO_TOKEN_PARAM
+    signer: BranchAndRouteSigner,
+    call_id: bytes,
+    values: list[bytes],
+    param_prefix: bytes = FROM_TO_TOKEN_PARAM,
 ) -> bytes:
     """Return a Record-Route URI parameter that carries `values` in encrypted form.
 
@@ -31,7 +34,10 @@ def encode_from_to_token(
 
 
 def decode_from_to_token(
-    signer: Signer, call_id: bytes, route_params: bytes, param_prefix: bytes = FROM_TO_TOKEN_PARAM
+    signer: BranchAndRouteSigner,
+    call_id: bytes,
+    route_params: bytes,
+    param_prefix: bytes = FROM_TO_TOKEN_PARAM,
 ) -> list[bytes]:
     """Decrypt the From and To values that `encode_from_to_token` put into a parameter of this
     server's Route entry; return [] if the parameter is missing or forged.

@@ -54,7 +54,7 @@ cdef inline bytes _format_branch(unsigned long long mac, unsigned long long suff
 cpdef bytes hex_digits(unsigned long long value, int width)
 
 @cython.final
-cdef class Signer:
+cdef class BranchAndRouteSigner:
     cdef readonly unsigned long long mac_key_first_half, mac_key_second_half, hash_key_first_half
     cdef readonly unsigned long long hash_key_second_half
     cdef readonly dict encrypted_call_id_and_tag_cache, decrypted_token_cache

@@ -53,7 +53,7 @@ def hex_digits(value: int, width: int) -> bytes:
     return text if width == 16 else text[16 - width :]
 
 
-class Signer:
+class BranchAndRouteSigner:
     """The signer of the Via branches, Route cookies and tags that this server puts into messages.
 
     Any worker or node with the same secret, which has 16 or more bytes, can verify them without

@@ -46,7 +46,7 @@ cdef class Authentication(Feature):
 
     cpdef bint serves_realm(self, bytes realm) except -1
     @cython.locals(index=int, credentials=Credentials, issued_ms="long long")
-    cpdef bint responds_to_recent_challenge(
+    cpdef bint has_credentials_with_fresh_nonce(
         self, Message request, Address source, long long now_ms) except -1
     @cython.locals(domains=Domains)
     cpdef bytes realm_for_uri(self, ServerRequest request, Uri uri)

@@ -109,7 +109,9 @@ class Authentication(Feature):
         """Return True if `realm` is the digest realm that is set in the configuration."""
         return self.rules.realm == realm
 
-    def responds_to_recent_challenge(self, request: Message, source: Address, now_ms: int) -> bool:
+    def has_credentials_with_fresh_nonce(
+        self, request: Message, source: Address, now_ms: int
+    ) -> bool:
         """Return True if a request's first Authorization header has an unexpired nonce that this
         cluster issued.
 
@@ -323,7 +325,7 @@ class Authentication(Feature):
             uri = parse_uri(digest_uri)
         except BadMessage:
             return False
-        if request.has_own_route and request.relay_state.topology_hiding_state is not None:
+        if request.has_own_route and request.forwarding.topology_hiding_state is not None:
             return request.worker.server_identity.is_ours(uri)
         if not uri.is_sip or not request_uri.is_sip:
             return uri_equal(uri, request_uri)
@@ -504,7 +506,7 @@ class Authentication(Feature):
             while index >= 0:
                 credentials = parse_credentials(message.value(index))
                 if credentials is not None and credentials.realm == realm:
-                    request.relay_state.header_changes().set_line_value(index, None)
+                    request.forwarding.header_changes().set_line_value(index, None)
                 index = message.next_header_index(index)
 
     # -- address ownership ----------------------------------------------------------------------

@@ -250,7 +250,7 @@ cdef class DigestFastPath:
         except (BadMessage, ShmError):
             return None  # the general path reports the error
         if user is not None and not is_register:
-            request.relay_state.header_changes().set_line_value(index, None)
+            request.forwarding.header_changes().set_line_value(index, None)
         return user
 
     cdef int accepted_algorithm(self, Message message, DigestParams *params) except -1:

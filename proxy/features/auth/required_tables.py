@@ -10,7 +10,7 @@ from proxy.core.hooks import Feature, PolicyHandler
 from proxy.dialog.rejection_sources import REJECTED_DATABASE_FAILURE
 
 
-class RequiredTables(Feature):
+class RejectUntilTablesLoaded(Feature):
     """A feature that is installed only while a required database table is unread."""
 
     def __init__(self, names: Iterable[str]) -> None:
@@ -23,11 +23,11 @@ class RequiredTables(Feature):
 
 def mark_table_as_read(worker: WorkerContext, name: str) -> None:
     """Record that a worker has a table's rows. After the last required table, it serves."""
-    required = worker.features.get(RequiredTables)
+    required = worker.features.get(RejectUntilTablesLoaded)
     if required is not None:
         required.unread_names.discard(name)
         if not required.unread_names:
-            worker.features[RequiredTables] = None
+            worker.features[RejectUntilTablesLoaded] = None
 
 
 async def _reject_as_unavailable(request: Any) -> None:

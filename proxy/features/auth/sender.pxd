@@ -1,9 +1,9 @@
 cimport cython
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication
 
 cpdef bint needs_authentication(ProxyRequest request) except -1
-@cython.locals(relay=Relay)
+@cython.locals(forwarding=ForwardingState)
 cpdef record_billing_account(ProxyRequest request, User user)

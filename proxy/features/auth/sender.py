@@ -54,8 +54,8 @@ async def authenticate(
 
 def record_billing_account(request: ProxyRequest, user: User) -> None:
     """Record the authenticated sender of an INVITE, REFER or MESSAGE as the account to bill."""
-    relay = request.relay_state
-    if relay.is_invite or request.method in ("REFER", "MESSAGE"):
-        relay.authenticated_caller = user.aor
-    if relay.is_invite and relay.dialog is not None and not request.in_dialog:
-        relay.dialog.set_extension(b"account", relay.authenticated_caller)
+    forwarding = request.forwarding
+    if forwarding.is_invite or request.method in ("REFER", "MESSAGE"):
+        forwarding.authenticated_caller = user.aor
+    if forwarding.is_invite and forwarding.dialog is not None and not request.in_dialog:
+        forwarding.dialog.set_extension(b"account", forwarding.authenticated_caller)

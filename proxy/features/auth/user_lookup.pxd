@@ -2,13 +2,13 @@ cimport cython
 from proxy.features.auth.result_cache cimport CachedUserQueryResult, UserCache
 from proxy.features.auth.user_queries cimport UserQuery
 from proxy.core.context cimport WorkerContext
-from proxy.core.pending cimport PendingResult
+from proxy.core.pending cimport AsyncOperation
 
 cdef double USER_DB_LOOKUP_TIMEOUT_SECONDS, _QUERY_PAUSE_WHILE_DB_DOWN_S
 cdef int _MAX_WAITERS_PER_QUERY, _MAX_FORCED_REFRESHES_PER_S, USER_QUERY_RETRY_INTERVAL_S
 
 
-cdef class PendingUserQuery(PendingResult):
+cdef class PendingUserQuery(AsyncOperation):
     cdef readonly UserLookup user_lookup
     cdef readonly UserQuery query
     cpdef finish(self, object result)

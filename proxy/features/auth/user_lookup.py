@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from proxy.core.context import WorkerContext
-from proxy.core.pending import TIMED_OUT, PendingResult, TimedOutResult
+from proxy.core.pending import TIMED_OUT, AsyncOperation, TimedOutResult
 from proxy.features.auth.result_cache import (
     RESULT_FOUND,
     RESULT_NOT_FOUND,
@@ -47,11 +47,11 @@ class UserQueryResult(Protocol):
     rows: ResultRows
 
 
-QuerySender = Callable[[bytes, list[ColumnValue], PendingResult], None]
+QuerySender = Callable[[bytes, list[ColumnValue], AsyncOperation], None]
 OtherWorkersNotifier = Callable[[bytes], None]
 
 
-class PendingUserQuery(PendingResult):
+class PendingUserQuery(AsyncOperation):
     """A running database query about a user.
 
     When the query completes, its result is cached and the other workers are notified. A result that
@@ -70,7 +70,7 @@ class PendingUserQuery(PendingResult):
         The method may be called again, because a result can still arrive after the timeout.
         """
         was_late = self.is_done
-        PendingResult.finish(self, result)
+        AsyncOperation.finish(self, result)
         key = self.query.cache_key
         if isinstance(result, TimedOutResult):
             self.user_lookup.on_query_failed(
@@ -106,7 +106,7 @@ class UserLookup:
         self.user_cache = user_cache
         self.user_query_sender = user_query_sender
         self.other_workers_notifier = other_workers_notifier
-        self.waiters_by_cache_key: dict[bytes, list[PendingResult]] = {}
+        self.waiters_by_cache_key: dict[bytes, list[AsyncOperation]] = {}
         # the keys in `waiters_by_cache_key` that this worker has queried itself
         self.keys_queried_by_this_worker: set[bytes] = set()
         self.is_db_down = False  # True if the database was last seen unresponsive
@@ -194,7 +194,7 @@ class UserLookup:
         waiters = self.waiters_by_cache_key.get(key)
         if waiters is not None and len(waiters) >= _MAX_WAITERS_PER_QUERY:
             return None
-        pending = PendingResult()
+        pending = AsyncOperation()
         if not self.worker.pending_policy_operations.try_add_with_timeout(
             pending, USER_DB_LOOKUP_TIMEOUT_SECONDS, self.worker.now
         ):

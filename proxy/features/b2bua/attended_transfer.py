@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_REQUESTING_SDP_OFFER,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     is_leg_answered_by_server,
     read_parking_state,
@@ -46,7 +46,7 @@ _SDP_MEDIA_SECTION_START_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n
 
 def find_consultation_call(
     bridge_manager: BridgedCalls, replaces: bytes, refer: Message
-) -> tuple[CallEndpoint, DialogRecord] | None:
+) -> tuple[CallPartyReference, DialogRecord] | None:
     """Find the consultation call that the Replaces in a REFER's Refer-To names.
 
     Return the transferor's end of that call and its dialog record, or None if the call is unknown
@@ -75,14 +75,14 @@ def find_consultation_call(
             return None
         contacts = normalize_contact(record.caller.contact), normalize_contact(leg.contact)
         if transferor_contact in contacts:
-            return CallEndpoint(
+            return CallPartyReference(
                 dialog.key, dialog.did, callee_tag, transferor_contact == contacts[0]
             ), record
     return None
 
 
 def cancel_early_consultation(
-    bridge_manager: BridgedCalls, call_end: CallEndpoint, record: DialogRecord
+    bridge_manager: BridgedCalls, call_end: CallPartyReference, record: DialogRecord
 ) -> bytes:
     """Cancel a consultation call that is still ringing, and return its target's URI.
 

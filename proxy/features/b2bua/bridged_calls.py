@@ -15,7 +15,7 @@ from proxy.constants import (
 from proxy.core.client_request import ignore_status
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import (
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     is_leg_answered_by_server,
     last_sent_cseq,
@@ -27,12 +27,12 @@ from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.local_requests import RequestContent, build_in_dialog_request
+from proxy.dialog.local_requests import HeadersAndBody, build_in_dialog_request
 from proxy.dialog.record import read_leg_string
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
-from proxy.features.b2bua.local_leg import LocalCallee
+from proxy.features.b2bua.local_leg import ParkingUas
 from proxy.features.b2bua.loopback import SipRequestLoopback
 from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.sdp_origin import rewrite_sdp_origin
@@ -64,7 +64,7 @@ class BridgedCalls:
         self.dialog_tracker = dialog_tracker
         self.in_dialog_sender = in_dialog_sender
         self.channel_to_own_policy = SipRequestLoopback(worker)
-        self.uas_for_call_parking = LocalCallee(self)
+        self.uas_for_call_parking = ParkingUas(self)
         self.transfers: dict[bytes, Any] = {}  # running transfers, by the REFER's dialog key
         # pending offer requests, by consultation dialog key
         self.reinvites_for_target_sdp_offer: dict[bytes, Any] = {}
@@ -73,7 +73,7 @@ class BridgedCalls:
         """Return the current state of the dialog under `key`, or None."""
         return self.dialog_tracker.get_dialog(key)
 
-    def find_party(self, call_end: CallEndpoint) -> DialogWithLeg | None:
+    def find_party(self, call_end: CallPartyReference) -> DialogWithLeg | None:
         """Return the dialog, record and leg of a party, or None if they no longer exist."""
         dialog = self.load_dialog(call_end.dialog_key)
         record = None if dialog is None else dialog.record()
@@ -144,7 +144,7 @@ class BridgedCalls:
         if dialog is not None and dialog.is_live:
             self.in_dialog_sender.end_call(dialog, reason)
 
-    def rewrite_sdp_origin(self, party: CallEndpoint, sdp: bytes) -> bytes:
+    def rewrite_sdp_origin(self, party: CallPartyReference, sdp: bytes) -> bytes:
         """Return `sdp` with its o= line adapted to the SDP session that `party` already knows.
 
         The party then sees a new version of the same session, even if the SDP comes from another
@@ -162,7 +162,7 @@ class BridgedCalls:
             transfer_state.transferee_sdp,
         )
 
-    def build_ack(self, call_end: CallEndpoint, cseq: int, body: bytes) -> AckRequest | None:
+    def build_ack(self, call_end: CallPartyReference, cseq: int, body: bytes) -> AckRequest | None:
         """Build the ACK for the 2xx of the party `call_end`, with the SDP `body`. Return None if no
         ACK has to be sent, for example because the call is gone or the party is this server itself.
         """
@@ -181,7 +181,7 @@ class BridgedCalls:
             return None
 
         def build(method: str, via: bytes, local_hostport: bytes) -> bytes:
-            content = RequestContent(b"", body)
+            content = HeadersAndBody(b"", body)
             ack_request = build_in_dialog_request(
                 record, leg, to_caller, method, cseq, dialog_routing, via, content
             )
@@ -197,7 +197,7 @@ class BridgedCalls:
         )
         return ack_request
 
-    def send_ack(self, call_end: CallEndpoint, cseq: int, body: bytes) -> AckRequest | None:
+    def send_ack(self, call_end: CallPartyReference, cseq: int, body: bytes) -> AckRequest | None:
         """Send an ACK for a 2xx to the caller or callee that `call_end` identifies. Return the ACK,
         so that it can be sent again if the 2xx is retransmitted, or None if none was sent.
         """
@@ -211,7 +211,7 @@ class BridgedCalls:
 
         If the 2xx has an offer, the ACK must still carry an `sdp_answer` (RFC 3261 §13.2.2.4).
         """
-        end = CallEndpoint(key, b"", tag, False)
+        end = CallPartyReference(key, b"", tag, False)
         party = self.find_party(end)
         if party is None:
             return None
@@ -234,7 +234,7 @@ class BridgedCalls:
 
         if dialog.edit_record(end_leg):
             self.in_dialog_sender.send_in_dialog_request(
-                record, leg, False, "BYE", allocated_cseq[0], ignore_status, RequestContent()
+                record, leg, False, "BYE", allocated_cseq[0], ignore_status, HeadersAndBody()
             )
         return ack
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from proxy.core.context import WorkerContext
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_BRIDGING_CALLS,
@@ -23,7 +23,7 @@ from proxy.dialog.bridge import (
     STEP_TRANSFER_FAILED,
     STEP_TRANSFEREE_NOT_YET_CALLED,
     Bridge,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     from_and_to_values,
     has_bridge_state,
@@ -119,7 +119,7 @@ class BridgeManager(BridgedCalls):
 
     # -- requests from the parties ----------------------------------------------------------------
 
-    def on_in_dialog_request(self, relay: Relay, dialog: Dialog) -> int:
+    def on_in_dialog_request(self, forwarding: ForwardingState, dialog: Dialog) -> int:
         """Handle an in-dialog request of a bridged call.
 
         Return `_VERDICT_FORWARD_IN_SAME_DIALOG` if the request needs no special routing,
@@ -128,7 +128,7 @@ class BridgeManager(BridgedCalls):
         """
         bridge = read_bridge(dialog.encoded_record)
         transfer_state = read_transfer_state(dialog.encoded_record)
-        method = relay.message.method
+        method = forwarding.message.method
         if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
             return self._on_request_from_removed_party(dialog, method)
         if (
@@ -136,12 +136,12 @@ class BridgeManager(BridgedCalls):
             and bridge.has_caller_left
             and bridge.callee_tag not in (b"", current_callee_tag(dialog))
         ):
-            return _on_unbridged_callee_request(dialog, relay.message)
+            return _on_unbridged_callee_request(dialog, forwarding.message)
         if method == "BYE":
-            return self._on_bye(relay.message, dialog, transfer_state)
+            return self._on_bye(forwarding.message, dialog, transfer_state)
         local_dialog = self.dialog_answered_by_server(dialog)
         if local_dialog is not None:
-            return self.uas_for_call_parking.on_in_dialog_request(relay, dialog, local_dialog)
+            return self.uas_for_call_parking.on_in_dialog_request(forwarding, dialog, local_dialog)
         partner = self.find_bridged_dialog(dialog)
         if partner is None:
             is_renegotiating = transfer_state is not None and (
@@ -153,8 +153,8 @@ class BridgeManager(BridgedCalls):
             if method in SESSION_UPDATE_METHODS and any(
                 transfer.let_target_reinvite_win_glare(dialog.key) for transfer in transfers
             ):
-                match = self.dialog_tracker.match_dialog(relay.message)
-                return 481 if match is None else self.on_in_dialog_request(relay, match)
+                match = self.dialog_tracker.match_dialog(forwarding.message)
+                return 481 if match is None else self.on_in_dialog_request(forwarding, match)
             has_no_other_party = bridge is not None or (
                 transfer_state is not None and transfer_state.has_transferor_left > 0
             )
@@ -166,8 +166,8 @@ class BridgeManager(BridgedCalls):
             return _VERDICT_FORWARD_IN_SAME_DIALOG
         if not partner.is_live:
             return 481
-        dialog.on_in_dialog_request(relay.message)
-        self._rewrite_request_for_other_leg(relay, partner)
+        dialog.on_in_dialog_request(forwarding.message)
+        self._rewrite_request_for_other_leg(forwarding, partner)
         return _VERDICT_FORWARD_TO_OTHER_LEG
 
     def _on_request_from_removed_party(self, dialog: Dialog, method: str) -> int:
@@ -274,17 +274,17 @@ class BridgeManager(BridgedCalls):
         )
         return next(candidates, None)
 
-    def consume_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
+    def consume_ack_or_cancel(self, forwarding: ForwardingState, dialog: Dialog) -> bool:
         """Absorb an ACK or CANCEL if the server itself is the callee, as for a parked call.
 
         Return True in that case, and False if the request must be forwarded.
         """
         local_dialog = self.dialog_answered_by_server(dialog)
-        if local_dialog is not None and relay.message.method == "ACK":
-            self.uas_for_call_parking.on_ack(relay.message, local_dialog)
+        if local_dialog is not None and forwarding.message.method == "ACK":
+            self.uas_for_call_parking.on_ack(forwarding.message, local_dialog)
         return local_dialog is not None
 
-    def bridge_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
+    def bridge_ack_or_cancel(self, forwarding: ForwardingState, dialog: Dialog) -> bool:
         """Rewrite an ACK or CANCEL so that it is forwarded in the other dialog of a bridged call.
         Return False if it is not meant for that dialog.
         """
@@ -292,35 +292,35 @@ class BridgeManager(BridgedCalls):
         bridge = read_bridge(dialog.encoded_record)
         if partner is None or bridge is None or bool(bridge.has_caller_left) == dialog.from_caller:
             return False
-        self._rewrite_request_for_other_leg(relay, partner)
+        self._rewrite_request_for_other_leg(forwarding, partner)
         return True
 
-    def _rewrite_request_for_other_leg(self, relay: Relay, partner: Dialog) -> None:
+    def _rewrite_request_for_other_leg(self, forwarding: ForwardingState, partner: Dialog) -> None:
         """Rewrite a request so that it is forwarded in the other leg's dialog."""
         record = partner.record()
         leg = record.find_callee(current_callee_tag(partner)) or Leg()
-        partner.on_in_dialog_request(relay.message)
+        partner.on_in_dialog_request(forwarding.message)
         sender, receiver = from_and_to_values(record, leg, not partner.from_caller)
-        relay.rewrite_dialog_header(FROM, sender)
-        relay.rewrite_dialog_header(TO, receiver)
-        if record.call_id != relay.message.call_id:
-            relay.rewrite_dialog_header(CALL_ID, record.call_id)
-        target, relay.remaining_routes = remote_target_and_route_set(partner)
-        relay.request_uri = target or relay.request_uri
-        relay.drops_last_route_value = True  # the existing Route headers are replaced
-        relay.loop_hash = -1
-        relay.flow_tokens = b""
+        forwarding.rewrite_dialog_header(FROM, sender)
+        forwarding.rewrite_dialog_header(TO, receiver)
+        if record.call_id != forwarding.message.call_id:
+            forwarding.rewrite_dialog_header(CALL_ID, record.call_id)
+        target, forwarding.remaining_routes = remote_target_and_route_set(partner)
+        forwarding.request_uri = target or forwarding.request_uri
+        forwarding.drops_last_route_value = True  # the existing Route headers are replaced
+        forwarding.loop_hash = -1
+        forwarding.flow_tokens = b""
         party = record.caller if not partner.from_caller else leg
-        relay.outgoing_listener = self.worker.server_identity.listener_by_socket.get(
+        forwarding.outgoing_listener = self.worker.server_identity.listener_by_socket.get(
             party.socket, -1
         )
-        relay.dialog = partner
+        forwarding.dialog = partner
         if (
-            relay.topology_hiding_state is None
+            forwarding.topology_hiding_state is None
             and (hiding_state := hiding_state_of_leg(record, leg)) is not None
         ):
-            relay.topology_hiding_state = hiding_state_after_transfer(hiding_state)
-        translate_in_dialog_request_cseq(relay, partner)
+            forwarding.topology_hiding_state = hiding_state_after_transfer(hiding_state)
+        translate_in_dialog_request_cseq(forwarding, partner)
 
     def rewrite_response_for_other_leg(self, response: Message) -> Message | None:
         """Rewrite a response from one bridged leg so that it matches the request on the other leg.
@@ -408,7 +408,7 @@ class BridgeManager(BridgedCalls):
                 (dialog, not dialog.from_caller, request),
                 (partner, not partner.from_caller, response),
             ):
-                end = CallEndpoint(call.key, call.did, current_callee_tag(call), is_caller)
+                end = CallPartyReference(call.key, call.did, current_callee_tag(call), is_caller)
                 store_sent_sdp(call, end, extract_sdp(message))
 
     def is_being_transferred(self, key: bytes) -> bool:
@@ -424,7 +424,7 @@ class BridgeManager(BridgedCalls):
 
     # -- server-initiated actions -----------------------------------------------------------------
 
-    def refresh_response_handler_for(self, call_end: CallEndpoint) -> ResponseHandler:
+    def refresh_response_handler_for(self, call_end: CallPartyReference) -> ResponseHandler:
         """Return the callback that handles the response to a keepalive or session refresh
         (re-INVITE or UPDATE). `call_end` is the party, caller or callee, to which the server sends
         that request.
@@ -459,7 +459,7 @@ class BridgeManager(BridgedCalls):
             transfer.continue_attended_transfer()
             return
         if transfer is not None:
-            transfer.confirm_still_in_progress()
+            transfer.write_progress_heartbeat()
             return
         if (
             has_to_call
@@ -579,7 +579,9 @@ class BridgeManager(BridgedCalls):
             self.ack_and_bye(dialog.key, response.to_tag)
         else:
             self.send_ack(
-                CallEndpoint(dialog.key, dialog.did, response.to_tag, False), response.cseq, b""
+                CallPartyReference(dialog.key, dialog.did, response.to_tag, False),
+                response.cseq,
+                b"",
             )
 
     def _ack_orphaned_2xx(self, response: Message, dialog: Dialog) -> bool:
@@ -603,7 +605,7 @@ class BridgeManager(BridgedCalls):
             for transfer_state in transfer_states
         ):
             return False
-        end = CallEndpoint(
+        end = CallPartyReference(
             dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller
         )
         leg = dialog.record().find_callee(end.callee_tag) or Leg()

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from proxy.dialog.bridge import (
     STEP_CALLS_BRIDGED,
     Bridge,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     adjust_cseq_shift_for_new_peer,
     confirm_leg,
@@ -36,7 +36,7 @@ class _CallToBridge(NamedTuple):
     `flags_to_copy_to_other_call`.
     """
 
-    transferor_endpoint: CallEndpoint
+    transferor_endpoint: CallPartyReference
     cdr_call_id: bytes
     flags_to_copy_to_other_call: int
 
@@ -45,7 +45,7 @@ def bridge_dialog_records(
     transfer: TransferStateAccessor,
     dialog: Dialog,
     state: TransferState,
-    transferee: CallEndpoint,
+    transferee: CallPartyReference,
     transferee_call: Dialog,
     target_call: Dialog,
 ) -> bool:
@@ -56,7 +56,7 @@ def bridge_dialog_records(
     an earlier transfer has bridged the two.
     """
     is_caller = bool(state.target_is_caller)  # in the target's own dialog
-    replaced_end = CallEndpoint(
+    replaced_end = CallPartyReference(
         state.target_call_key, target_call.did, state.target_call_callee_tag, not is_caller
     )
     cseqs = (
@@ -87,7 +87,7 @@ def bridge_dialog_records(
         state.target_sdp = b""
         if state.is_attended:  # the consultation call's worker sends the ACK
             state.transferee_sdp, state.target_ack_cseq = b"", 0
-        transferor = CallEndpoint(
+        transferor = CallPartyReference(
             record.key, dialog.did, state.callee_tag, bool(state.transferor_is_caller)
         )
         if transferee.dialog_key == transfer.dialog_key:
@@ -105,7 +105,7 @@ def bridge_dialog_records(
 def _store_bridge_partner(
     transfer: TransferStateAccessor,
     record: DialogRecord,
-    call_end: CallEndpoint,
+    call_end: CallPartyReference,
     partner: _CallToBridge,
     cseq_pairs: _LastCseqsOfBridgedCalls,
 ) -> bool:

@@ -17,7 +17,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import make_request_billed_to_user
 from proxy.core.user import User
 from proxy.dialog.bridge import (
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     confirm_leg,
     last_sent_cseq,
@@ -86,7 +86,7 @@ class _ClickToCall(Transfer):
         call, and all others are passed to `Transfer`.
         """
         if timer == _HEARTBEAT_TIMER_ID:
-            self.confirm_still_in_progress()
+            self.write_progress_heartbeat()
             self.write_worker_heartbeat_to_dialog()
         else:
             super().on_timer(timer, now)
@@ -151,14 +151,14 @@ class _ClickToCall(Transfer):
             transfer_state.interim_ack_cseq = cseq
             leg.sdp = offer
             confirm_leg(leg, record)
-            mark_party_as_departed(record, CallEndpoint(record.key, b"", tag, True))
+            mark_party_as_departed(record, CallPartyReference(record.key, b"", tag, True))
             store_transfer_state(record, transfer_state)
             record.next_check_at = self.worker.wall
             return True
 
         if dialog.edit_record(begin_transfer):
             if sdp_answer:
-                end = CallEndpoint(self.dialog_key, b"", tag, False)
+                end = CallPartyReference(self.dialog_key, b"", tag, False)
                 self.ack_request = self.bridge_manager.build_ack(end, cseq, sdp_answer)
             self.remove_from_running_transfers()
             self.bridge_manager.in_dialog_sender.run_pending_dialog_actions(self.dialog_key)

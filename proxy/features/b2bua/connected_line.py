@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.relay import ANONYMOUS_FROM
-from proxy.dialog.bridge import CallEndpoint, is_party_present
+from proxy.dialog.bridge import CallPartyReference, is_party_present
 from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
@@ -21,7 +21,9 @@ from proxy.features.toll_fraud.parties import find_dialog_party
 from proxy.sip.message import parse
 
 
-def connected_line_header(tracker: DialogTracker, party: CallEndpoint, refer: bytes = b"") -> bytes:
+def connected_line_header(
+    tracker: DialogTracker, party: CallPartyReference, refer: bytes = b""
+) -> bytes:
     """Return a P-Asserted-Identity header line that names `party`, for display on the phone at the
     other end of the call.
 
@@ -36,7 +38,7 @@ def connected_line_header(tracker: DialogTracker, party: CallEndpoint, refer: by
         dialog = bridged_dialog(tracker, dialog)
         if dialog is not None:
             tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-            party = CallEndpoint(dialog.key, dialog.did, tag, not dialog.from_caller)
+            party = CallPartyReference(dialog.key, dialog.did, tag, not dialog.from_caller)
     if dialog is None:
         return b""
     record = dialog.record()

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     confirm_leg,
     last_sent_cseq,
@@ -57,7 +57,10 @@ class MusicOnHold(TimerOwner):
     """
 
     def __init__(
-        self, transfer: Transfer, transferee: CallEndpoint, media_server_dialog_key: bytes = b""
+        self,
+        transfer: Transfer,
+        transferee: CallPartyReference,
+        media_server_dialog_key: bytes = b"",
     ) -> None:
         self.transfer = transfer
         self.bridge_manager = transfer.bridge_manager
@@ -101,7 +104,7 @@ class MusicOnHold(TimerOwner):
                 self.bridge_manager.channel_to_own_policy.ack_non_2xx_response(
                     self.media_server_invite
                 )
-            self.skip_media_server()
+            self.continue_without_music_server()
         elif response.status >= 200:
             self._on_media_server_2xx(response)
 
@@ -158,7 +161,7 @@ class MusicOnHold(TimerOwner):
             return
         if not raw_sdp:
             self.media_server_ack = self._reject_late_2xx(response)
-            self.skip_media_server()
+            self.continue_without_music_server()
             return
         cseq = [0]
 
@@ -170,19 +173,21 @@ class MusicOnHold(TimerOwner):
             return leg is not None
 
         if dialog.edit_record(confirm_server_leg):
-            end = CallEndpoint(self.media_server_dialog_key, b"", self.media_server_tag, False)
+            end = CallPartyReference(
+                self.media_server_dialog_key, b"", self.media_server_tag, False
+            )
             self.media_server_ack = self.bridge_manager.send_ack(end, cseq[0], sdp_answer)
             self.transferee_sdp = raw_sdp
             self.worker.transaction_layer.timers.start(
                 self.worker.now, _TRANSFEROR_HOLD_DELAY_S, self, 0
             )
 
-    def skip_media_server(self) -> None:
+    def continue_without_music_server(self) -> None:
         """Continue the transfer without the music-on-hold server, whose call has failed.
 
         The media relay plays its own music instead, if it has any.
         """
-        if self.transfer.answer_pending_offer_with_hold(self.skip_media_server):
+        if self.transfer.answer_pending_offer_with_hold(self.continue_without_music_server):
             return
         _, transfer_state = self.transfer.load_dialog_and_state()
         if transfer_state is None or transfer_state.step != STEP_CALLING_TARGET:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS, VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import (
-    CallEndpoint,
+    CallPartyReference,
     ParkingState,
     is_party_present,
     read_parking_state,
@@ -46,7 +46,7 @@ from proxy.transaction.matching import server_transaction_key
 from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
-    from proxy.core.relay import Relay
+    from proxy.core.relay import ForwardingState
     from proxy.features.b2bua.bridged_calls import BridgedCalls
 
 _METHODS_REJECTED_BY_LOCAL_UAS: Final = ("REFER", "SUBSCRIBE")
@@ -54,7 +54,7 @@ SendResponseCallback = Callable[[Message], None]
 ResponseHandler = Callable[[Message], bool]
 
 
-class LocalCallee:
+class ParkingUas:
     """The built-in UAS with which a worker itself answers calls to park or to retrieve a call."""
 
     def __init__(self, bridged_calls: BridgedCalls) -> None:
@@ -71,7 +71,7 @@ class LocalCallee:
         """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked
         call.
         """
-        relay, media = request.relay_state, self.worker.features.get(MediaAnchor)
+        forwarding, media = request.forwarding, self.worker.features.get(MediaAnchor)
         parking_state.local_to_tag = self.worker.branch_and_route_signer.via_branch_for_own_request(
             b"waits " + dialog.key
         )[len(VIA_BRANCH_MAGIC_COOKIE) :]
@@ -83,7 +83,7 @@ class LocalCallee:
             and not is_media_anchored(dialog)
         ):
             media.anchor_call(dialog, MediaSession())
-        listener: Address = self.worker.server_identity.listeners[relay.listener]
+        listener: Address = self.worker.server_identity.listeners[forwarding.listener]
 
         def respond(response: Message) -> None:
             dialog.on_answer(response, listener.hostport_with_uri_params, listener.hostport)
@@ -91,15 +91,17 @@ class LocalCallee:
 
         self._accept_request(request, dialog, dialog, media, respond)
         if request.final_status == 200:  # otherwise the call ends with the policy, freeing its slot
-            relay.dialog = None
+            forwarding.dialog = None
 
-    def on_in_dialog_request(self, relay: Relay, dialog: Dialog, local_dialog: Dialog) -> int:
+    def on_in_dialog_request(
+        self, forwarding: ForwardingState, dialog: Dialog, local_dialog: Dialog
+    ) -> int:
         """Handle an in-dialog request to the built-in UAS and return the response status.
 
         `local_dialog` is the dialog in which this server is the callee. `dialog`, in which the
         request arrived, is either that dialog or one bridged to it.
         """
-        message = relay.message
+        message = forwarding.message
         if message.method in _METHODS_REJECTED_BY_LOCAL_UAS:
             return 405
         if message.method not in ("INVITE", "UPDATE"):
@@ -132,19 +134,21 @@ class LocalCallee:
         The SDP of request and response goes through the call's media relay, if any. An offer
         without audio is rejected with 488.
         """
-        relay, identity = request.relay_state, self.worker.server_identity
+        forwarding, identity = request.forwarding, self.worker.server_identity
         if not _is_audio_or_no_offer(request.message):
             request.reject(488)
             return
         request.final_status = 200  # prevents another response meanwhile
-        target = target_for(b"sip:" + identity.contact_address(relay.listener, b""))
+        target = target_for(b"sip:" + identity.contact_address(forwarding.listener, b""))
         forwarded = parse(
-            relay.build_branch_request(target, relay.make_via_branch(target, 0), relay.listener, 0)
+            forwarding.build_branch_request(
+                target, forwarding.make_via_branch(target, 0), forwarding.listener, 0
+            )
         )
 
         def build_response(rewritten: Message) -> None:
             response = self._build_200(
-                forwarded, extract_sdp(rewritten), local_dialog, relay.listener
+                forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener
             )
             _pass_through_media_relay(
                 media, dialog, unhide_response(self.worker, response), send_response
@@ -153,7 +157,7 @@ class LocalCallee:
         def send_response(response: Message) -> None:
             is_caller = response.from_tag == dialog_caller_tag(dialog)
             tag = response.to_tag if is_caller else response.from_tag
-            party = CallEndpoint(dialog.key, dialog.did, tag, is_caller)
+            party = CallPartyReference(dialog.key, dialog.did, tag, is_caller)
             respond(with_next_sdp_version(self.bridged_calls.dialog_tracker, party, response))
             if (call := self.bridged_calls.load_dialog(dialog.key)) is not None:
                 store_sent_sdp(call, party, extract_sdp(response))

@@ -11,10 +11,10 @@ from proxy.features.topology_hiding.b2bua_tags import unmask_tags_in_response
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
 from proxy.sip.message import Message, parse
-from proxy.transaction.states import Stimulus
+from proxy.transaction.states import TransactionEvent
 from proxy.transaction.timers import TimerOwner
 
-_TRANSACTION_EVENT_ACK_RECEIVED = int(Stimulus.ACK_RECEIVED)
+_TRANSACTION_EVENT_ACK_RECEIVED = int(TransactionEvent.ACK_RECEIVED)
 LoopbackHandler = Callable[[Message], None]
 
 
@@ -58,9 +58,9 @@ class SipRequestLoopback(TimerOwner):
         Responses to the request are not sent, but passed to the callback `handler`. The transaction
         treats `receiver` as the address of the request's sender.
         """
-        message, relay = request.message, request.relay_state
-        relay.top_via = message.value(message.first_header_index(VIA))
-        relay.source_host_and_connection = message.via.host
+        message, forwarding = request.message, request.forwarding
+        forwarding.top_via = message.value(message.first_header_index(VIA))
+        forwarding.source_host_and_connection = message.via.host
         request.server_transaction = self.worker.transaction_layer.create_server_transaction(
             message, receiver, LISTENER_ID_FOR_OWN_REQUESTS, request
         )

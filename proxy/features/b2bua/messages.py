@@ -6,11 +6,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.core.client_request import ClientRequest
+from proxy.core.client_request import UacRequest
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.local_requests import (
     DialogRouting,
-    RequestContent,
+    HeadersAndBody,
     build_in_dialog_request,
     routing_to_party,
 )
@@ -26,7 +26,7 @@ def dummy_request_for_media_relay(
 ) -> Message:
     """Build an in-dialog request that is only passed to the media relay, never sent."""
     party = record.caller if to_caller else leg
-    content = RequestContent(b"", body)
+    content = HeadersAndBody(b"", body)
     return parse(
         build_in_dialog_request(
             record, leg, to_caller, method, cseq, routing_to_party(party), _DUMMY_VIA, content
@@ -34,7 +34,7 @@ def dummy_request_for_media_relay(
     )
 
 
-class AckRequest(ClientRequest):
+class AckRequest(UacRequest):
     """The ACK for a 2xx, which is resent for each retransmission of the 2xx."""
 
     routing: DialogRouting

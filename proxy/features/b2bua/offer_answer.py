@@ -17,7 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import STEP_REINVITING_TARGET, CallEndpoint, TransferState
+from proxy.dialog.bridge import STEP_REINVITING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.dialog import Dialog
 from proxy.features.b2bua.attended_transfer import (
     SDP_DIRECTION_PATTERN,
@@ -49,7 +49,7 @@ STATUS_REQUEST_PENDING: Final = 491
 _MAX_SDP_RENEGOTIATIONS: Final = 4
 
 
-def reusable_sdp_offer(dialog: Dialog, call_end: CallEndpoint) -> bytes:
+def reusable_sdp_offer(dialog: Dialog, call_end: CallPartyReference) -> bytes:
     """Return a party's latest SDP as an offer for another call; empty if it is not reusable."""
     record = dialog.record()
     if has_media_relay(dialog):
@@ -144,7 +144,9 @@ class TransfereeOfferReinvite(Reinvite):
     `interim_answer_sdp`.
     """
 
-    def __init__(self, transfer: Transfer, transferee: CallEndpoint, on_sdp: SdpCallback) -> None:
+    def __init__(
+        self, transfer: Transfer, transferee: CallPartyReference, on_sdp: SdpCallback
+    ) -> None:
         super().__init__(transfer, transferee, "interim_ack_cseq", b"", on_sdp)
         self.has_sdp_answer = False
 
@@ -211,7 +213,7 @@ class TransfereeReinvite(Reinvite):
     """The re-INVITE that gives the transferee the transfer target's SDP."""
 
     def __init__(
-        self, transfer: Transfer, transferee: CallEndpoint, transfer_state: TransferState
+        self, transfer: Transfer, transferee: CallPartyReference, transfer_state: TransferState
     ) -> None:
         super().__init__(
             transfer,

@@ -1,6 +1,6 @@
 """Call parking and retrieval: the implementation of `request.park()` and `request.unpark()`.
 
-The parked party has called the server or was transferred to it (`LocalCallee`). The retrieving
+The parked party has called the server or was transferred to it (`ParkingUas`). The retrieving
 party calls the server too. The two calls are then bridged as in an attended transfer with the
 server as transferor.
 
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
-    CallEndpoint,
+    CallPartyReference,
     ParkingState,
     TransferState,
     is_party_present,
@@ -131,7 +131,7 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if not is_media_anchored(dialog) and is_valid_sdp_answer(parked_sdp, offer):
         parking_state.offer_sdp, parking_state.answer_sdp = offer, parked_sdp
     if request.is_from_us:
-        parked_party = CallEndpoint(parked_call.key, parked_call.did, b"", True)
+        parked_party = CallPartyReference(parked_call.key, parked_call.did, b"", True)
         parking_state.connected_identity_header = connected_line_header(
             bridge_manager.dialog_tracker, parked_party
         )
@@ -149,17 +149,17 @@ def _require_call_tracker(request: ProxyRequest) -> CallTracker:
 
 def _create_dialog_or_reject(request: ProxyRequest) -> Dialog | None:
     """Create the dialog of an initial INVITE; reply 503 and return None if the table is full."""
-    calls, relay = _require_call_tracker(request), request.relay_state
+    calls, forwarding = _require_call_tracker(request), request.forwarding
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError(
             "only an initial INVITE can be parked; park an established call by a transfer"
         )
     request.ensure_worker_owns_request()
-    relay.adds_record_route = True
-    if not calls.create_dialog(relay, 0, 0, b"") or relay.dialog is None:
+    forwarding.adds_record_route = True
+    if not calls.create_dialog(forwarding, 0, 0, b"") or forwarding.dialog is None:
         request.reject(503)
-    store_caller_id_headers(relay)
-    return relay.dialog
+    store_caller_id_headers(forwarding)
+    return forwarding.dialog
 
 
 def _parking_slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
@@ -218,7 +218,7 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
     parking_state = read_parking_state(parked_dialog.encoded_record) or ParkingState()
     tag = _callee_tag_of_parked_call(parked_dialog.record(), parking_state)
     return reusable_sdp_offer(
-        parked_dialog, CallEndpoint(parked_dialog.key, parked_dialog.did, tag, True)
+        parked_dialog, CallPartyReference(parked_dialog.key, parked_dialog.did, tag, True)
     )
 
 
@@ -267,7 +267,7 @@ def start_parking_recall(
     token = bridge_manager.worker.branch_and_route_signer.via_branch_for_own_request(branch_seed)[
         len(VIA_BRANCH_MAGIC_COOKIE) :
     ]
-    call_end = CallEndpoint(
+    call_end = CallPartyReference(
         dialog.key, dialog.did, _callee_tag_of_parked_call(dialog.record(), parking_state), False
     )
     transfer_state = make_server_initiated_transfer(

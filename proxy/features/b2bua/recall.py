@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.bridge import TransferState
 from proxy.features.b2bua.refer import decode_billed_user, make_server_initiated_transfer, user_uri
 from proxy.sip.header_ids import TO
@@ -42,7 +42,7 @@ def may_recall_transferor(transfer_state: TransferState) -> bool:
 
 
 def build_transfer_back_to_transferor(
-    signer: Signer, key: bytes, failed_state: TransferState
+    signer: BranchAndRouteSigner, key: bytes, failed_state: TransferState
 ) -> TransferState:
     """Build the state of a transfer that takes the transferee back to the transferor.
 

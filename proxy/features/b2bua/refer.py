@@ -9,7 +9,7 @@ from proxy.constants import ALLOW_HEADER_LINE
 from proxy.core.header_changes import validate_header_value
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.user import User
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEndpoint, TransferState
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
@@ -186,7 +186,9 @@ def has_refer_sub_false(refer: Message) -> bool:
     return any(value.strip().lower() == b"false" for value in refer.named(b"Refer-Sub"))
 
 
-def transferee_name_addr(refer: Message, record: DialogRecord, call_end: CallEndpoint) -> bytes:
+def transferee_name_addr(
+    refer: Message, record: DialogRecord, call_end: CallPartyReference
+) -> bytes:
     """Return the transferee's display name and URI as the transferor saw them."""
     caller = record.mangled_from_uri or record.from_uri
     uri = caller if call_end.is_caller else record.to_uri
@@ -227,7 +229,7 @@ def build_target_invite(
 
 
 def make_server_initiated_transfer(
-    transferor: CallEndpoint,
+    transferor: CallPartyReference,
     target: bytes,
     token: bytes,
     command: bytes,
@@ -278,7 +280,7 @@ def refer_notify_content(cseq: int, status: bytes, is_last: bool) -> tuple[bytes
     return headers, b"SIP/2.0 %b\r\n" % status
 
 
-def find_leg_of_call_endpoint(record: DialogRecord, call_end: CallEndpoint) -> Leg | None:
+def find_leg_of_call_endpoint(record: DialogRecord, call_end: CallPartyReference) -> Leg | None:
     """Return the `Leg` of the party, caller or callee, that `call_end` identifies in the dialog
     record.
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.context import WorkerContext
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.core.privacy import strip_identity_headers
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
@@ -22,7 +22,7 @@ from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
     STEP_CALLS_BRIDGED,
     STEP_TRANSFER_FAILED,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     mark_party_as_departed,
     read_bridge,
@@ -117,7 +117,7 @@ class AcceptedTransfer:
 
     def continue_policy_with_invite(
         self, refer: ServerRequest, call: ServerRequest
-    ) -> PendingResult:
+    ) -> AsyncOperation:
         """Start the INVITE to the transfer target, and return an awaitable for the policy.
 
         The policy coroutine that handled the REFER awaits it, and then continues with the INVITE as
@@ -158,7 +158,9 @@ class AcceptedTransfer:
             )
             music_on_hold.send_hold_offer(
                 inactive_sdp(transfer_state.sdp_offered_to_target),
-                lambda raw_sdp, answer: None if answer else music_on_hold.skip_media_server(),
+                lambda raw_sdp, answer: (
+                    None if answer else music_on_hold.continue_without_music_server()
+                ),
             )
 
     def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
@@ -188,7 +190,7 @@ class AcceptedTransfer:
         if stored_call is not None and stored_call.state > DialogState.CONFIRMED_NA:
             # the server rejected the call, and the worker crashed before handling that
             if not transfer_state.moh_reinvite_cseq:
-                music_on_hold.skip_media_server()
+                music_on_hold.continue_without_music_server()
             return
         handler.set_fields_in_transfer_state(moh_call_key=key)
         record = transferee_call.record()
@@ -211,7 +213,7 @@ class AcceptedTransfer:
                 call, self.transferee_address, music_on_hold.on_response
             )
             _track_transfer_call(call, transfer_state, self.billed_user, handler.dialog_key)
-            call.relay_state.topology_hiding_state = _inherited_topology_hiding(record, transferee)
+            call.forwarding.topology_hiding_state = _inherited_topology_hiding(record, transferee)
             call.run(_relay_to_request_uri)
 
         if transfer_state.needs_transferee_offer or transfer_state.interim_ack_cseq:
@@ -294,10 +296,10 @@ async def billed_user(request: ProxyRequest) -> User | None:
     if needs_authentication(request):
         return await authenticate(request, must_own_uri=False)
     # the dialog knows the user, although From does not name one
-    if request.relay_state.authenticated_caller:
+    if request.forwarding.authenticated_caller:
         return await _authenticate_refer_sender(request)
     if not request.is_from_us:
-        if not is_refer_sender_exempt(request.relay_state):
+        if not is_refer_sender_exempt(request.forwarding):
             reject_refer(request, REASON_UNKNOWN_SENDER)
             return None
         return _registered_user_of_sender(request)
@@ -324,7 +326,7 @@ async def _authenticate_refer_sender(request: ProxyRequest) -> User | None:
     """
     auth = request.worker.features.get(Authentication)
     assert auth is not None
-    realm = user_for_aor(request.worker, request.relay_state.authenticated_caller).realm
+    realm = user_for_aor(request.worker, request.forwarding.authenticated_caller).realm
     return await authenticate(request, None if auth.rules.realm else realm, must_own_uri=False)
 
 
@@ -334,7 +336,7 @@ def _start_transfer(
     refer_target: ReferTarget,
     user: User | None,
     transfer_state: TransferState,
-    call_end: CallEndpoint | None = None,
+    call_end: CallPartyReference | None = None,
 ) -> AcceptedTransfer | None:
     """Start a transfer: store its state, reply 202 to the REFER and build the INVITE to the target.
 
@@ -378,7 +380,7 @@ def _start_transfer(
         return None
     request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
     if state.sends_bye_to_transferor:
-        bridge_manager.get_or_create_transfer(dialog.key).release_transferor_early()
+        bridge_manager.get_or_create_transfer(dialog.key).send_bye_before_transfer_completes()
     elif state.step not in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED):
         bridge_manager.get_or_create_transfer(dialog.key).notify_transferor(
             state.last_notify_status or b"100 Trying"
@@ -394,7 +396,7 @@ def _fill_state_from_refer(
     dialog: Dialog,
     refer_target: ReferTarget,
     user: User | None,
-    call_end: CallEndpoint | None,
+    call_end: CallPartyReference | None,
 ) -> None:
     """Add a REFER's details, such as its CSeq and source address, to a new `transfer_state`."""
     refer = request.message
@@ -483,7 +485,7 @@ def _referred_by_and_diversion_lines(
     transfer_state: TransferState,
     user: User | None,
     record: DialogRecord,
-    transferee: CallEndpoint,
+    transferee: CallPartyReference,
 ) -> bytes:
     """Return the Referred-By and Diversion lines for the INVITE to a transfer target.
 
@@ -510,7 +512,7 @@ def _referred_by_and_diversion_lines(
 def _build_transfer_invite(
     worker: WorkerContext,
     transfer_state: TransferState,
-    transferee: CallEndpoint,
+    transferee: CallPartyReference,
     dialog: Dialog,
     key: bytes,
     refer_target: ReferTarget,
@@ -548,7 +550,7 @@ def _build_transfer_invite(
 
 
 def _inherited_topology_hiding(
-    record: DialogRecord, call_end: CallEndpoint
+    record: DialogRecord, call_end: CallPartyReference
 ) -> TopologyHidingState | None:
     """Return the topology hiding state for the call to a transfer target, or None if the existing
     call in `record` has no topology hiding. The Call-ID prefix and the B2BUA and keep-Contact-user
@@ -596,11 +598,11 @@ def _track_transfer_call(
 
     `key` identifies the dialog in which the transfer was requested.
     """
-    calls, relay = call.worker.features.get(CallTracker), call.relay_state
-    relay.adds_record_route = True
-    if calls is None or not calls.create_dialog(relay, FLAG_HAS_BRIDGE_STATE, 0, b""):
+    calls, forwarding = call.worker.features.get(CallTracker), call.forwarding
+    forwarding.adds_record_route = True
+    if calls is None or not calls.create_dialog(forwarding, FLAG_HAS_BRIDGE_STATE, 0, b""):
         return False
-    dialog = relay.dialog
+    dialog = forwarding.dialog
     if dialog is None:
         return False
     transferor = transfer_state.control_command or (
@@ -609,7 +611,7 @@ def _track_transfer_call(
 
     def store_transferor(record: DialogRecord) -> bool:
         mark_party_as_departed(
-            record, CallEndpoint(record.key, dialog.did, b"", True), transfer_call_key=key
+            record, CallPartyReference(record.key, dialog.did, b"", True), transfer_call_key=key
         )
         record.transferred_by = transferor
         record.forwarded_by = b"" if user is None else user.aor
@@ -628,7 +630,7 @@ def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
     return None if dialog is None else read_transfer_state(dialog.encoded_record)
 
 
-class _ResumePolicyWithInvite(PendingResult):
+class _ResumePolicyWithInvite(AsyncOperation):
     """An awaitable that switches a running policy from a REFER to the INVITE for the transfer
     target.
 

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import CallEndpoint
+from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.nat import is_private_address, real_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
@@ -50,7 +50,7 @@ class Reinvite(TimerOwner):
     def __init__(
         self,
         transfer: Transfer,
-        recipient: CallEndpoint,
+        recipient: CallPartyReference,
         cseq_field_in_transfer_state: str,
         offer: bytes,
         on_sdp: SdpCallback,
@@ -107,8 +107,8 @@ class Reinvite(TimerOwner):
                 worker, record, leg, self.recipient.is_caller
             ):
                 headers += self.connected_line_header
-            content = RequestContent(headers, self.sent_sdp)
-            party = CallEndpoint(record.key, b"", leg.tag, self.recipient.is_caller)
+            content = HeadersAndBody(headers, self.sent_sdp)
+            party = CallPartyReference(record.key, b"", leg.tag, self.recipient.is_caller)
             self.transfer.reinvite_branch_seed_by_party[party] = via_branch_seed(
                 party, "INVITE", self.cseq
             )
@@ -204,7 +204,7 @@ class Reinvite(TimerOwner):
 class SessionRefreshResponseHandler:
     """Response handler for a re-INVITE or UPDATE sent as a ping or session refresh."""
 
-    def __init__(self, bridge_manager: BridgedCalls, recipient: CallEndpoint) -> None:
+    def __init__(self, bridge_manager: BridgedCalls, recipient: CallPartyReference) -> None:
         self.bridge_manager = bridge_manager
         self.recipient = recipient
         self.has_received_2xx = False
@@ -229,7 +229,10 @@ class SessionRefreshResponseHandler:
 
 
 def record_reinvite_2xx(
-    bridge_manager: BridgedCalls, call_end: CallEndpoint, response: Message, offer: bytes = b""
+    bridge_manager: BridgedCalls,
+    call_end: CallPartyReference,
+    response: Message,
+    offer: bytes = b"",
 ) -> bool:
     """Update the dialog record from the 2xx to a re-INVITE that this server has sent.
 
@@ -246,7 +249,9 @@ def record_reinvite_2xx(
     )
 
 
-def update_remote_target(record: DialogRecord, call_end: CallEndpoint, contact: bytes) -> bool:
+def update_remote_target(
+    record: DialogRecord, call_end: CallPartyReference, contact: bytes
+) -> bool:
     """Store a party's new Contact from a 2xx in the dialog record (RFC 3261 §12.2.1.2).
 
     Return True if the stored Contact changed, and False if the old one is kept.

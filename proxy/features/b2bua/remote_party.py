@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState
@@ -23,11 +23,14 @@ class InDialogRequestRecipient:
     """
 
     def __init__(
-        self, worker: WorkerContext, dialog: Dialog | None, relay: Relay | None = None
+        self,
+        worker: WorkerContext,
+        dialog: Dialog | None,
+        forwarding: ForwardingState | None = None,
     ) -> None:
         self.worker = worker
         self.dialog = dialog
-        self.relay = relay
+        self.forwarding = forwarding
 
     def takes(self, method: str) -> bool:
         """Return True if a request with `method` should be relayed to this party, and False if this
@@ -61,7 +64,11 @@ class InDialogRequestRecipient:
         if record.bridge_state or record.transfer_state:
             return False
         receiver = find_sender_and_receiver(self.worker, dialog)[1]
-        if method == "REFER" and self.relay is not None and refer_denial_reason(self.relay, None):
+        if (
+            method == "REFER"
+            and self.forwarding is not None
+            and refer_denial_reason(self.forwarding, None)
+        ):
             return False  # transfer() then bills the transferor, or rejects an unknown one
         if method == "REFER" and self._is_phone_refer_server_can_handle(dialog):
             return False
@@ -76,9 +83,9 @@ class InDialogRequestRecipient:
         the transfer target with the permissions of that sender's address. Those permissions seldom
         allow the outgoing calls that the transferee may make.
         """
-        relay, calls = self.relay, self.worker.features.get(CallTracker)
-        if relay is None or calls is None or not calls.stores_sdp:
+        forwarding, calls = self.forwarding, self.worker.features.get(CallTracker)
+        if forwarding is None or calls is None or not calls.stores_sdp:
             return False
-        if dialog.state == DialogState.EARLY or is_trusted_source(self.worker, relay.source):
+        if dialog.state == DialogState.EARLY or is_trusted_source(self.worker, forwarding.source):
             return False
-        return parse_refer_to(relay.message, self.worker.registrar.rules.domains) is not None
+        return parse_refer_to(forwarding.message, self.worker.registrar.rules.domains) is not None

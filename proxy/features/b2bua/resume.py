@@ -13,7 +13,7 @@ from proxy.core.proxy_request import make_request_billed_to_user
 from proxy.core.user import User
 from proxy.dialog.bridge import (
     STEP_TRANSFEREE_NOT_YET_CALLED,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     read_parking_state,
 )
@@ -36,7 +36,7 @@ from proxy.sip.address import address_from_sockaddr, parse_address
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
-DialogRecordAndEndpoint = tuple[DialogRecord, CallEndpoint]
+DialogRecordAndEndpoint = tuple[DialogRecord, CallPartyReference]
 
 
 def resume_transfer(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
@@ -98,7 +98,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
         target_call.billed_user,
     )
     if is_recall or transfer_state.billed_user:
-        invite.relay_state.uri_from_3xx_or_refer = transfer_state.target
+        invite.forwarding.uri_from_3xx_or_refer = transfer_state.target
     target_call.prepare_invite_for_routing(invite)
     invite.run(core.policy)
 

@@ -15,7 +15,7 @@ import re
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from proxy.dialog.bridge import CallEndpoint, has_bridge_state, read_extension_field
+from proxy.dialog.bridge import CallPartyReference, has_bridge_state, read_extension_field
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.record import read_leg_string
@@ -72,7 +72,7 @@ def _decode_origin(stored: bytes) -> _SdpOrigin | None:
     return origin and origin._replace(is_rewritten=head[:1] == b"1", sdp_hash=head[1:])
 
 
-def _party_origin_key(party: CallEndpoint) -> bytes:
+def _party_origin_key(party: CallPartyReference) -> bytes:
     return (b"caller " if party.is_caller else b"callee ") + party.callee_tag[:MAX_TAG_BYTES]
 
 
@@ -87,7 +87,7 @@ def has_stored_sdp_origins(dialog: Dialog) -> bool:
     return read_extension_field(dialog.encoded_record, _SDP_ORIGINS_RECORD_FIELD) != b""
 
 
-def rewrite_sdp_origin(tracker: DialogTracker, party: CallEndpoint, sdp: bytes) -> bytes:
+def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: bytes) -> bytes:
     """Rewrite the o= line of `sdp` so that it continues the SDP session that `party` knows.
 
     Return the rewritten SDP. Its origin is stored in the dialog record for the next time.
@@ -123,7 +123,7 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallEndpoint, sdp: bytes) 
     return _ORIGIN_LINE_PATTERN.sub(lambda _: sent_origin[0].line(), sdp, count=1)
 
 
-def _initial_sdp_origin(dialog: Dialog, party: CallEndpoint) -> _SdpOrigin | None:
+def _initial_sdp_origin(dialog: Dialog, party: CallPartyReference) -> _SdpOrigin | None:
     """Return the SDP o= line that a party received during call setup.
 
     The result is None if that line is unknown or a media relay rewrote it.
@@ -153,7 +153,7 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
             )
             if origin is not None and leg.is_confirmed:
                 sent_origins[
-                    _party_origin_key(CallEndpoint(record.key, b"", leg.tag, is_caller))
+                    _party_origin_key(CallPartyReference(record.key, b"", leg.tag, is_caller))
                 ] = origin.encode()
 
     def update(payload: bytes) -> dict[bytes, bytes]:
@@ -232,7 +232,9 @@ class SdpOriginRewriter:
             self.media_anchor.roll_back_offer(dialog, request)
 
 
-def with_next_sdp_version(tracker: DialogTracker, party: CallEndpoint, message: Message) -> Message:
+def with_next_sdp_version(
+    tracker: DialogTracker, party: CallPartyReference, message: Message
+) -> Message:
     """Return a message whose SDP o= line continues the SDP session that `party` has seen so far,
     with an updated version number.
     """
@@ -241,6 +243,6 @@ def with_next_sdp_version(tracker: DialogTracker, party: CallEndpoint, message: 
     return message if new_sdp == sdp else with_sdp(message, new_sdp)
 
 
-def _caller_or_callee_endpoint(dialog: Dialog, is_caller: bool) -> CallEndpoint:
+def _caller_or_callee_endpoint(dialog: Dialog, is_caller: bool) -> CallPartyReference:
     tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-    return CallEndpoint(dialog.key, dialog.did, tag, is_caller)
+    return CallPartyReference(dialog.key, dialog.did, tag, is_caller)

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEndpoint, TransferState
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallPartyReference, TransferState
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.session_timers import active_session_timers, restart_session_timer
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import find_leg_of_call_endpoint
@@ -51,7 +51,7 @@ class SessionRefreshReinvite(Reinvite):
     def __init__(
         self,
         transfer: Transfer,
-        transferee: CallEndpoint,
+        transferee: CallPartyReference,
         transfer_state: TransferState,
         sdp: bytes,
         on_sdp: SdpCallback,
@@ -77,7 +77,7 @@ class SessionRefreshReinvite(Reinvite):
             self.on_sdp(b"", b"")
             return
         arguments = "INVITE", self.cseq, self.on_final_status
-        content = RequestContent(reinvite_timer_headers(party.record, to_caller), self.offer)
+        content = HeadersAndBody(reinvite_timer_headers(party.record, to_caller), self.offer)
         self.transfer.in_dialog_sender.send_in_dialog_request(
             party.record, party.leg, to_caller, *arguments, content, None, self.on_response
         )

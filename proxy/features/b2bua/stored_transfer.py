@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from proxy.dialog.bridge import (
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     read_bridge,
     read_transfer_state,
@@ -132,8 +132,9 @@ def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) ->
     return step is not None
 
 
-def endpoint_of_transferee(dialog: Dialog, transfer_state: TransferState) -> CallEndpoint:
-    """Return the `CallEndpoint` (dialog key, tag and role) that identifies a transfer's transferee.
+def endpoint_of_transferee(dialog: Dialog, transfer_state: TransferState) -> CallPartyReference:
+    """Return the `CallPartyReference` (dialog key, tag and role) that identifies a transfer's
+    transferee.
 
     The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
     is bridged to `dialog`.
@@ -145,6 +146,6 @@ def endpoint_of_transferee(dialog: Dialog, transfer_state: TransferState) -> Cal
         and bridge.has_caller_left != transfer_state.transferor_is_caller
     ):
         return bridge.bridged_endpoint.other_party_endpoint
-    return CallEndpoint(
+    return CallPartyReference(
         dialog.key, dialog.did, transfer_state.callee_tag, not transfer_state.transferor_is_caller
     )

@@ -26,7 +26,7 @@ from proxy.dialog.bridge import (
     STEP_REINVITING_TARGET,
     STEP_REINVITING_TRANSFEREE,
     STEP_TRANSFER_FAILED,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     is_party_present,
     last_sent_cseq,
@@ -108,11 +108,13 @@ class Transfer(TransferorDialog):
         # the last 18x with SDP; some UAs send SDP only there
         self.early_sdp_response: Message | None = None
         self.target_to_tag = b""  # To tag of the transfer target's 2xx
-        self.late_2xx_acks: dict[CallEndpoint, AckRequest] = {}  # ACKs for unwanted 2xx responses
+        self.late_2xx_acks: dict[
+            CallPartyReference, AckRequest
+        ] = {}  # ACKs for unwanted 2xx responses
         # asks the transferee for an offer
         self.offerless_reinvite_to_transferee: TransfereeOfferReinvite | None = None
         # by party: the seed of the Via branch of the latest re-INVITE
-        self.reinvite_branch_seed_by_party: dict[CallEndpoint, bytes] = {}
+        self.reinvite_branch_seed_by_party: dict[CallPartyReference, bytes] = {}
         self.is_in_glare_backoff = False  # our re-INVITE ran into glare and will be retried
         self.glare_retries = 0  # number of retries after glare
         self.ack_request: AckRequest | None = None
@@ -192,7 +194,7 @@ class Transfer(TransferorDialog):
 
     def _ack_and_bye(self, key: bytes, tag: bytes, sdp_answer: bytes) -> AckRequest | None:
         """Reject an unwanted 2xx by sending ACK and BYE. A retransmitted 2xx gets only the ACK."""
-        end = CallEndpoint(key, b"", tag, False)
+        end = CallPartyReference(key, b"", tag, False)
         if end in self.late_2xx_acks:
             self.late_2xx_acks[end].send()
         elif (ack := self.bridge_manager.ack_and_bye(key, tag, sdp_answer)) is not None:
@@ -681,7 +683,7 @@ class Transfer(TransferorDialog):
 
     # -- lifetime and timers ----------------------------------------------------------------------
 
-    def confirm_still_in_progress(self) -> None:
+    def write_progress_heartbeat(self) -> None:
         """Rewrite the stored transfer state as a heartbeat, so that no other worker restarts the
         transfer.
 

@@ -8,14 +8,14 @@ from typing import Final
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_CALLING_TARGET,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
 )
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
-from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.refer import refer_notify_content
 from proxy.features.b2bua.stored_transfer import TransferStateAccessor, endpoint_of_transferee
@@ -74,10 +74,10 @@ class TransferorDialog(TransferStateAccessor):
             "NOTIFY",
             cseqs[0],
             callback.on_final_status,
-            RequestContent(headers, body, _SIPFRAG_CONTENT_TYPE),
+            HeadersAndBody(headers, body, _SIPFRAG_CONTENT_TYPE),
         )
 
-    def release_transferor_early(self) -> None:
+    def send_bye_before_transfer_completes(self) -> None:
         """Send BYE to the transferor before the transfer's outcome is known."""
         _, current_state = self.load_dialog_and_state()
 
@@ -116,11 +116,11 @@ class TransferorDialog(TransferStateAccessor):
             return True
 
         return self.update_stored_state(assign_cseq) and self._send_to_transferor(
-            "BYE", cseqs[0], on_status, RequestContent()
+            "BYE", cseqs[0], on_status, HeadersAndBody()
         )
 
     def _send_to_transferor(
-        self, method: str, cseq: int, on_status: Callable[[int], None], content: RequestContent
+        self, method: str, cseq: int, on_status: Callable[[int], None], content: HeadersAndBody
     ) -> bool:
         """Send an in-dialog request to the transferor; return False if its leg is gone."""
         _, transfer_state = self.load_dialog_and_state()
@@ -156,7 +156,7 @@ class TransferorDialog(TransferStateAccessor):
             )
 
     def start_or_stop_media_relay_music(
-        self, transferee: CallEndpoint, action: Callable[[MediaAnchor, Dialog, bytes], None]
+        self, transferee: CallPartyReference, action: Callable[[MediaAnchor, Dialog, bytes], None]
     ) -> None:
         """Start or stop the music on hold that the media relay plays to the transferee.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest
+from proxy.core.client_request import STATUS_TIMEOUT, UacRequest
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import party_address_after_reconnect
 from proxy.errors import BadMessage, ShmError
@@ -32,7 +32,7 @@ class NotifySender:
     def __init__(self, worker: WorkerContext, subscriptions: Subscriptions) -> None:
         self.worker = worker
         self.subscriptions = subscriptions
-        self.in_flight_notifies: dict[bytes, ClientRequest] = {}  # by subscription instance
+        self.in_flight_notifies: dict[bytes, UacRequest] = {}  # by subscription instance
         self.queued_notifies: dict[bytes, Notification] = {}
 
     def store_subscribers_at_limit(self, data: bytes) -> None:
@@ -103,7 +103,7 @@ class NotifySender:
             self.worker.counters.add(LOCK_TIMEOUTS, 1)
 
 
-class _NotifyRequest(ClientRequest):
+class _NotifyRequest(UacRequest):
     """An outgoing BLF or presence NOTIFY. The first NOTIFYs of a subscription have a shorter
     response timeout than later ones.
     """

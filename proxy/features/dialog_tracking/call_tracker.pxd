@@ -27,7 +27,7 @@ from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchOwner
 from proxy.core.header_changes cimport HeaderChanges, contact_uri_set_by_policy
 from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, asks_for_identity_privacy
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.loop_detection cimport via_branch_before_spiral
 from proxy.core.context cimport WorkerContext
 from proxy.shm.named_values cimport encode_pairs
@@ -56,58 +56,58 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
     cdef on_initial_invite(self, object request)
     cdef bint is_call_owned_by_other_worker_or_node(self, BranchOwner fork) except -1
-    cdef bint take_over_call_in_setup(
+    cdef bint take_over_orphaned_call_setup(
         self, Message message, bytes data, Address source, int listener
     ) except -1
     cdef public bint stores_sdp
     @cython.locals(rules=DialogTrackingSettings, dialog=Dialog)
-    cdef int before_forward(self, Relay relay) except -1
+    cdef int before_forward(self, ForwardingState forwarding) except -1
     @cython.locals(
         message=Message, source=Address, outer_dialog=Dialog, dialog=Dialog, first_branch=bytes,
         real_address=bytes, listener=Address, account=bytes,
     )
-    cpdef bint create_dialog(self, Relay relay, unsigned int flags, unsigned int lifetime_s,
+    cpdef bint create_dialog(self, ForwardingState forwarding, unsigned int flags, unsigned int lifetime_s,
                      bytes sharing_tag) except *
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
-    cdef _store_rewritten_headers(self, Relay relay)
+    cdef _store_rewritten_headers(self, ForwardingState forwarding)
     @cython.locals(dialog=Dialog)
-    cpdef Dialog find_dialog(self, Relay relay)
+    cpdef Dialog find_dialog(self, ForwardingState forwarding)
     @cython.locals(method=str, status=int)
-    cdef int on_in_dialog_request(self, Relay relay, Dialog dialog) except -1
+    cdef int on_in_dialog_request(self, ForwardingState forwarding, Dialog dialog) except -1
     @cython.locals(dialog=Dialog)
-    cdef on_invite_rejected(self, Relay relay, int status)
+    cdef on_invite_rejected(self, ForwardingState forwarding, int status)
     @cython.locals(dialog=Dialog)
     cdef on_branches_changed(self, BranchOwner fork)
     @cython.locals(dialog=Dialog, store=DialogStore, payload=bytes)
     cdef bint does_peer_node_receive_responses(
-        self, Relay relay, bint has_response, list unresponsive_branches
+        self, ForwardingState forwarding, bint has_response, list unresponsive_branches
     ) except *
-    @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, contact=bytes)
+    @cython.locals(forwarding=ForwardingState, client=Transaction, dialog=Dialog, contact=bytes)
     cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
-    @cython.locals(relay=Relay, client=Transaction, destination=Address, listener=Address,
+    @cython.locals(forwarding=ForwardingState, client=Transaction, destination=Address, listener=Address,
                    socket=bytes, flags=int)
     cdef _on_initial_response(self, Dialog dialog, BranchOwner fork, Branch branch, Message message,
                               bytes contact)
     cpdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, sender_contact=bytes, sender_address=bytes)
-    cdef _apply_target_refresh(self, Relay relay, bytes contact, bytes real_address)
+    cdef _apply_target_refresh(self, ForwardingState forwarding, bytes contact, bytes real_address)
     @cython.locals(dialog=Dialog)
     cdef Dialog reload_dialog(self, BranchOwner fork)
     @cython.locals(dialog=Dialog)
     cdef on_fork_succeeded(self, BranchOwner fork)
-    @cython.locals(relay=Relay, dialog=Dialog, status=int)
+    @cython.locals(forwarding=ForwardingState, dialog=Dialog, status=int)
     cdef on_fork_failed(self, BranchOwner fork, Branch best_branch)
     @cython.locals(dialog=Dialog)
     cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
     @cython.locals(dialog=Dialog)
-    cdef bint before_stateless_request(self, Relay relay) except -1
+    cdef bint before_stateless_request(self, ForwardingState forwarding) except -1
     @cython.locals(dialog=Dialog)
-    cpdef on_ack_sent(self, Relay relay)
+    cpdef on_ack_sent(self, ForwardingState forwarding)
     cdef Message restore_cseq_and_dialog_ids(self, Message response)
     cdef bint on_unmatched_response(self, Message response) except -1
     cpdef on_stateless_response(self, Message response, Address source, int listener)
-    cpdef bint restore_route_from_dialog(self, Relay relay) except *
+    cpdef bint restore_route_from_dialog(self, ForwardingState forwarding) except *
 
 @cython.locals(uri=bytes)
-cdef int _caller_identity_dialog_flags(Relay relay) except -1
+cdef int _caller_identity_dialog_flags(ForwardingState forwarding) except -1
 cdef bint _has_identity_headers(Message invite) except -1

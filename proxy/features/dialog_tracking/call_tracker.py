@@ -20,7 +20,7 @@ from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import via_branch_before_spiral
 from proxy.core.privacy import asks_for_identity_privacy, has_privacy_header, is_anonymous_uri
 from proxy.core.reject_reasons import record_branch_failure
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.dialog import Dialog
@@ -134,7 +134,7 @@ def set_dialog_tracker(worker: WorkerContext, tracker: DialogTracker | None) -> 
 class CallTracker(DialogObserver):
     """Updates dialog records from the requests and responses that one worker forwards.
 
-    `relay.dialog` is the dialog that a request creates or belongs to.
+    `forwarding.dialog` is the dialog that a request creates or belongs to.
     """
 
     def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
@@ -163,59 +163,61 @@ class CallTracker(DialogObserver):
             if dialog is not None:
                 self.call_setup_takeover.attach_stored_invite_replay(request, dialog)
 
-    def before_forward(self, relay: Relay) -> int:
+    def before_forward(self, forwarding: ForwardingState) -> int:
         """Create or update the dialog record of a request that is about to be forwarded. Return 0
         to allow the request, or the status code with which to reject it.
         """
-        if len(relay.message.to_tag) > 0:
-            dialog = self.find_dialog(relay)
+        if len(forwarding.message.to_tag) > 0:
+            dialog = self.find_dialog(forwarding)
             if dialog is not None:
-                return self.on_in_dialog_request(relay, dialog)
-            if relay.dialog_id:
-                renumber_cseq_from_route_header(self.dialog_tracker, relay)
+                return self.on_in_dialog_request(forwarding, dialog)
+            if forwarding.dialog_id:
+                renumber_cseq_from_route_header(self.dialog_tracker, forwarding)
             return 0
-        if not relay.is_invite or not relay.adds_record_route:
+        if not forwarding.is_invite or not forwarding.adds_record_route:
             return 0
         rules = self.dialog_tracker.store.rules
-        if relay.dialog is None and not rules.tracks_all_calls:
+        if forwarding.dialog is None and not rules.tracks_all_calls:
             return 0
-        if self.create_dialog(relay, 0, 0, EMPTY_BYTES):
-            if relay.pending_header_changes is not None:
-                self._store_rewritten_headers(relay)
-            if asks_for_identity_privacy(relay.message, relay.pending_header_changes) or (
-                self.stores_sdp and _has_identity_headers(relay.message)
+        if self.create_dialog(forwarding, 0, 0, EMPTY_BYTES):
+            if forwarding.pending_header_changes is not None:
+                self._store_rewritten_headers(forwarding)
+            if asks_for_identity_privacy(forwarding.message, forwarding.pending_header_changes) or (
+                self.stores_sdp and _has_identity_headers(forwarding.message)
             ):
-                store_caller_id_headers(relay)
+                store_caller_id_headers(forwarding)
             return 0
         return 503 if rules.refuse_when_full else 0
 
-    def create_dialog(self, relay: Relay, flags: int, lifetime_s: int, sharing_tag: bytes) -> bool:
+    def create_dialog(
+        self, forwarding: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes
+    ) -> bool:
         """Create the dialog record for an initial INVITE; return False if the table is full."""
-        if relay.dialog is not None:  # created earlier for a profile, media relay or transfer
+        if forwarding.dialog is not None:  # created earlier for a profile, media relay or transfer
             if flags or lifetime_s or sharing_tag:
-                relay.dialog.edit_encoded_record(
+                forwarding.dialog.edit_encoded_record(
                     partial(_with_dialog_options, flags, lifetime_s, sharing_tag)
                 )
             return True
-        message, source = relay.message, relay.source
+        message, source = forwarding.message, forwarding.source
         if message.via_count > 1:
             # a spiral: the dialog created on the first pass covers this pass too
-            first_branch = via_branch_before_spiral(relay)
+            first_branch = via_branch_before_spiral(forwarding)
             outer_dialog = (
                 self.dialog_tracker.find_dialog_created_by_invite(message, first_branch)
                 if first_branch
                 else None
             )
             if outer_dialog is not None and outer_dialog.is_live:
-                relay.dialog_id = outer_dialog.did
+                forwarding.dialog_id = outer_dialog.did
                 return True
-        listener: Address = self.worker.server_identity.listeners[relay.listener]
+        listener: Address = self.worker.server_identity.listeners[forwarding.listener]
         real_address = caller_real_address(message, source)
         if source.tls_server_name and self.toll_fraud_protected_addresses.is_trusted_source(source):
             flags |= FLAG_CALLER_TLS_VERIFIED
-        account = relay.authenticated_caller
+        account = forwarding.authenticated_caller
         if account:
-            flags |= _caller_identity_dialog_flags(relay)
+            flags |= _caller_identity_dialog_flags(forwarding)
             account = (
                 EMPTY_BYTES
                 if flags & FLAG_CALLER_AUTHENTICATED
@@ -235,41 +237,42 @@ class CallTracker(DialogObserver):
         )
         if dialog is None:
             return False
-        relay.dialog_id = dialog.did
-        relay.dialog = dialog
+        forwarding.dialog_id = dialog.did
+        forwarding.dialog = dialog
         return True
 
-    def _store_rewritten_headers(self, relay: Relay) -> None:
+    def _store_rewritten_headers(self, forwarding: ForwardingState) -> None:
         """Store the Contact, From and To that the callee sees, if the policy changed them."""
-        changes, dialog = relay.pending_header_changes, relay.dialog
+        changes, dialog = forwarding.pending_header_changes, forwarding.dialog
         if changes is None or dialog is None:
             return
         contact = contact_uri_set_by_policy(changes, self.worker.server_identity)
-        if not contact and not relay.headers_before_rewrite:
+        if not contact and not forwarding.headers_before_rewrite:
             return
         uris = [
             parse_name_addr(changes.changed_value(header)).uri
-            if header in relay.headers_before_rewrite
+            if header in forwarding.headers_before_rewrite
             else EMPTY_BYTES
             for header in (FROM, TO)
         ]
         if contact or uris[0] or uris[1]:
             dialog.store_rewritten_uris(contact, uris[0], uris[1])
 
-    def find_dialog(self, relay: Relay) -> Dialog | None:
+    def find_dialog(self, forwarding: ForwardingState) -> Dialog | None:
         """Return the dialog that a request belongs to, or None if there is none. If the request
-        carries this server's dialog ID (`relay.dialog_id`), only the dialog with that ID matches.
+        carries this server's dialog ID (`forwarding.dialog_id`), only the dialog with that ID
+        matches.
         """
-        if relay.dialog is None:
-            dialog = self.dialog_tracker.match_dialog(relay.message, relay.dialog_id)
-            if dialog is None and relay.dialog_id:
-                dialog = recover_unreplicated_dialog(self.dialog_tracker, relay)
+        if forwarding.dialog is None:
+            dialog = self.dialog_tracker.match_dialog(forwarding.message, forwarding.dialog_id)
+            if dialog is None and forwarding.dialog_id:
+                dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding)
             elif dialog is not None and dialog.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
-                infer_missed_2xx(dialog, relay.message.method)
-            relay.dialog = dialog
-        return relay.dialog
+                infer_missed_2xx(dialog, forwarding.message.method)
+            forwarding.dialog = dialog
+        return forwarding.dialog
 
-    def on_in_dialog_request(self, relay: Relay, dialog: Dialog) -> int:
+    def on_in_dialog_request(self, forwarding: ForwardingState, dialog: Dialog) -> int:
         """Track an in-dialog request; return 0, or 481 if the dialog has already ended.
 
         A BYE is allowed even in an ended dialog, because the worker that forwarded the first BYE
@@ -277,16 +280,19 @@ class CallTracker(DialogObserver):
         subscription can outlive the call (RFC 5057 §4). The usual case is the subscription that a
         REFER creates.
         """
-        if relay.topology_hiding_state is not None and relay.topology_hiding_state.is_b2bua:
-            raise_if_b2bua_must_respond(relay, dialog)
-        method = relay.message.method
+        if (
+            forwarding.topology_hiding_state is not None
+            and forwarding.topology_hiding_state.is_b2bua
+        ):
+            raise_if_b2bua_must_respond(forwarding, dialog)
+        method = forwarding.message.method
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
-            restore_refer_event_id(relay, dialog)
+            restore_refer_event_id(forwarding, dialog)
         if (
             get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
             and dialog.callee_leg_offset >= 0
         ):
-            status: int = self.bridge_manager.on_in_dialog_request(relay, dialog)
+            status: int = self.bridge_manager.on_in_dialog_request(forwarding, dialog)
             if status != _BRIDGE_RESULT_FORWARD_NORMALLY:
                 return status
         if method == "BYE":
@@ -297,23 +303,23 @@ class CallTracker(DialogObserver):
             or dialog.is_live
             or not dialog.store.rules.rejects_requests_after_end
         ):
-            dialog.on_in_dialog_request(relay.message)
+            dialog.on_in_dialog_request(forwarding.message)
         else:
             return 481
         if dialog.callee_leg_offset >= 0:
-            translate_in_dialog_request_cseq(relay, dialog)
+            translate_in_dialog_request_cseq(forwarding, dialog)
         if (
             method == "BYE"
             and self.dialog_tracker.store.rules.replicated
             and self.peers_may_have_unreplicated_calls()
         ):
-            add_safety_margin_to_bye_cseq(relay, dialog)
+            add_safety_margin_to_bye_cseq(forwarding, dialog)
         return 0
 
-    def on_invite_rejected(self, relay: Relay, status: int) -> None:
+    def on_invite_rejected(self, forwarding: ForwardingState, status: int) -> None:
         """Mark the dialog as failed because the policy rejected or dropped its INVITE."""
-        dialog = relay.dialog
-        if dialog is None or relay.message.to_tag:
+        dialog = forwarding.dialog
+        if dialog is None or forwarding.message.to_tag:
             return
         dialog.on_failure(status)
 
@@ -323,7 +329,7 @@ class CallTracker(DialogObserver):
         """Store an unanswered INVITE's current branches in its dialog record, so that another
         worker can take the call over. The call's setup timeout is extended too.
         """
-        dialog = fork.relay.dialog
+        dialog = fork.forwarding.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
             store_setup_state(dialog, fork, self.pid)
@@ -343,7 +349,7 @@ class CallTracker(DialogObserver):
         """Return True if the INVITE that `fork` forwards has already been answered, rejected or
         cancelled through another cluster node.
         """
-        dialog, store = fork.relay.dialog, self.dialog_tracker.store
+        dialog, store = fork.forwarding.dialog, self.dialog_tracker.store
         if (
             not store.rules.replicated
             or store.rules.is_anycast_cluster
@@ -381,7 +387,9 @@ class CallTracker(DialogObserver):
             return False
         return on_487_without_caller_cancel(fork, branch, self.peers_may_have_unreplicated_calls())
 
-    def guess_cancel_targets_after_node_failure(self, relay: Relay) -> list[tuple[Any, int]]:
+    def guess_cancel_targets_after_node_failure(
+        self, forwarding: ForwardingState
+    ) -> list[tuple[Any, int]]:
         """Return the gateway branches to which to send a CANCEL whose INVITE is unknown here. An
         unreachable cluster peer may have forwarded that INVITE. The list is empty while all peers
         are in sync.
@@ -389,14 +397,14 @@ class CallTracker(DialogObserver):
         if not self.peers_may_have_unreplicated_calls():
             return []
         return guess_branches_to_cancel(
-            self.dialog_tracker, self.toll_fraud_protected_addresses.gateways, relay
+            self.dialog_tracker, self.toll_fraud_protected_addresses.gateways, forwarding
         )
 
     def peers_may_have_unreplicated_calls(self) -> bool:
         """Return True while a peer node may have calls that have not been replicated here."""
         return self.dialog_tracker.store.peer_replication_state() != PEERS_IN_SYNC
 
-    def take_over_call_in_setup(
+    def take_over_orphaned_call_setup(
         self, message: Message, data: bytes, source: Address, listener: int
     ) -> bool:
         """Take over the unanswered call that a message belongs to from another worker or node.
@@ -410,7 +418,7 @@ class CallTracker(DialogObserver):
         )
 
     def does_peer_node_receive_responses(
-        self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
+        self, forwarding: ForwardingState, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
 
@@ -421,7 +429,7 @@ class CallTracker(DialogObserver):
         - The other node has seen ringing on one of `unresponsive_branches`, the branches
           for which this node has received no response.
         """
-        dialog, store = relay.dialog, self.dialog_tracker.store
+        dialog, store = forwarding.dialog, self.dialog_tracker.store
         if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.is_anycast_cluster:
             return False
         payload = store.read_record(dialog.key)[0]
@@ -458,12 +466,12 @@ class CallTracker(DialogObserver):
 
         `message` is None for a 2xx to a non-INVITE request, where the status is enough.
         """
-        relay, client = fork.relay, branch.client_transaction
+        forwarding, client = fork.forwarding, branch.client_transaction
         if message is None:
-            if relay.dialog is not None and relay.message.method == "BYE":
-                self.on_bye_response(relay.dialog, relay.message.cseq, status)
+            if forwarding.dialog is not None and forwarding.message.method == "BYE":
+                self.on_bye_response(forwarding.dialog, forwarding.message.cseq, status)
             return
-        dialog = self.reload_dialog(fork) if relay is None else relay.dialog
+        dialog = self.reload_dialog(fork) if forwarding is None else forwarding.dialog
         if dialog is None or client is None:
             return
         if dialog.callee_leg_offset >= 0 and message.cseq_method == "BYE":
@@ -476,20 +484,20 @@ class CallTracker(DialogObserver):
         )
         if dialog.callee_leg_offset < 0:
             self._on_initial_response(dialog, fork, branch, message, contact)
-        if message.status < 200 or relay is None:
+        if message.status < 200 or forwarding is None:
             return
         if dialog.callee_leg_offset >= 0:
             self._apply_target_refresh(
-                relay, contact or remote_target(message), branch.responder_address
+                forwarding, contact or remote_target(message), branch.responder_address
             )
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-                self.bridge_manager.store_exchanged_sdp(dialog, relay.message, message)
+                self.bridge_manager.store_exchanged_sdp(dialog, forwarding.message, message)
         if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP:
             return
         if dialog.from_caller:
-            _store_dialog_sdp(dialog, message.to_tag, relay.message, message)
+            _store_dialog_sdp(dialog, message.to_tag, forwarding.message, message)
         else:
-            _store_dialog_sdp(dialog, message.from_tag, message, relay.message)
+            _store_dialog_sdp(dialog, message.from_tag, message, forwarding.message)
 
     def _on_initial_response(
         self, dialog: Dialog, fork: BranchOwner, branch: Branch, message: Message, contact: bytes
@@ -497,13 +505,15 @@ class CallTracker(DialogObserver):
         """Update the dialog record from a 1xx or 2xx to the initial INVITE. `contact` is the
         callee's Contact if it was rewritten, and otherwise empty.
         """
-        relay, client = fork.relay, branch.client_transaction
+        forwarding, client = fork.forwarding, branch.client_transaction
         assert client is not None
         destination = client.address
         listener: Address = self.worker.server_identity.listeners[client.listener]
         socket = listener.hostport_with_uri_params
         flags = (
-            LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_retargeted_uri(relay, branch.target) else 0
+            LEG_FLAG_CALLEE_IS_EXTERNAL
+            if is_gateway_or_retargeted_uri(forwarding, branch.target)
+            else 0
         )
         if message.status < 200:
             dialog.on_provisional(
@@ -515,11 +525,11 @@ class CallTracker(DialogObserver):
                 flags,
             )
         else:
-            if relay is not None:
+            if forwarding is not None:
                 set_callee_cdr_fields(
                     dialog,
                     self.toll_fraud_protected_addresses,
-                    relay,
+                    forwarding,
                     branch.target,
                     destination,
                     flags,
@@ -551,17 +561,21 @@ class CallTracker(DialogObserver):
         ):
             self.bridge_manager.end_other_leg(dialog)
 
-    def _apply_target_refresh(self, relay: Relay, contact: bytes, real_address: bytes) -> None:
+    def _apply_target_refresh(
+        self, forwarding: ForwardingState, contact: bytes, real_address: bytes
+    ) -> None:
         """Store both parties' new Contacts in the dialog record after a 2xx to a re-INVITE or
         UPDATE (a target refresh). `contact` and `real_address` are those of the responder.
         """
-        dialog = relay.dialog
+        dialog = forwarding.dialog
         if dialog is None:
             return
-        sender_contact = remote_target(relay.message)
-        sender_address = sender_real_address(sender_contact, relay.message, relay.source)
+        sender_contact = remote_target(forwarding.message)
+        sender_address = sender_real_address(sender_contact, forwarding.message, forwarding.source)
         sender_contact = (
-            contact_uri_set_by_policy(relay.pending_header_changes, self.worker.server_identity)
+            contact_uri_set_by_policy(
+                forwarding.pending_header_changes, self.worker.server_identity
+            )
             or sender_contact
         )
         dialog.on_target_refresh(sender_contact, sender_address, contact, real_address)
@@ -574,7 +588,7 @@ class CallTracker(DialogObserver):
         Only the dialog's key and ID are kept, so that the `Dialog` object can be freed. They are
         enough to find the dialog again if further 2xx responses arrive within 64*T1.
         """
-        dialog = fork.relay.dialog
+        dialog = fork.forwarding.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
 
@@ -592,8 +606,8 @@ class CallTracker(DialogObserver):
         """Update the dialog record after all branches of an initial INVITE or a BYE have failed.
         `best_branch` is the one with the best failure response.
         """
-        relay = fork.relay
-        dialog = relay.dialog
+        forwarding = fork.forwarding
+        dialog = forwarding.dialog
         if dialog is None:
             return
         if dialog.callee_leg_offset < 0:
@@ -602,22 +616,22 @@ class CallTracker(DialogObserver):
                 and best_branch is not None
                 and not fork.cancelled
             ):
-                dialog.staged_extension_fields = record_branch_failure(relay, best_branch)
+                dialog.staged_extension_fields = record_branch_failure(forwarding, best_branch)
             # If this worker crashes before it forwards the failure, the callee retransmits it with
             # the shifted CSeq, which only the setup state can translate.
             if not fork.original_cseq:
                 remove_setup_state_on_next_write(dialog)
             end_dialog_with_final_response(dialog, fork)
-        elif relay.message.method == "BYE" and best_branch is not None:
+        elif forwarding.message.method == "BYE" and best_branch is not None:
             status = 408 if best_branch.response is None else best_branch.status
-            self.on_bye_response(dialog, relay.message.cseq, status)
+            self.on_bye_response(dialog, forwarding.message.cseq, status)
 
     def on_branch_ended(self, fork: BranchOwner, branch: Branch, message: Message | None) -> None:
         """End the early dialog of a rejected or cancelled branch while the fork continues.
 
         BLF and call pickup depend on this.
         """
-        dialog = fork.relay.dialog
+        dialog = fork.forwarding.dialog
         if dialog is None or dialog.callee_leg_offset >= 0:
             return
         store_setup_state(dialog, fork, self.pid)
@@ -642,40 +656,40 @@ class CallTracker(DialogObserver):
 
     # -- stateless forwarding ---------------------------------------------------------------------
 
-    def before_stateless_request(self, relay: Relay) -> bool:
+    def before_stateless_request(self, forwarding: ForwardingState) -> bool:
         """Apply dialog tracking to an ACK or CANCEL that is about to be forwarded statelessly.
         Return False if it must not be forwarded because this server is itself the callee, as for a
         parked call.
         """
-        dialog = self.find_dialog(relay)
+        dialog = self.find_dialog(forwarding)
         if dialog is not None and dialog.callee_leg_offset >= 0:
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-                if self.bridge_manager.consume_ack_or_cancel(relay, dialog):
+                if self.bridge_manager.consume_ack_or_cancel(forwarding, dialog):
                     return False
-                if self.bridge_manager.bridge_ack_or_cancel(relay, dialog):
+                if self.bridge_manager.bridge_ack_or_cancel(forwarding, dialog):
                     return True
-            translate_in_dialog_request_cseq(relay, dialog)
+            translate_in_dialog_request_cseq(forwarding, dialog)
         return True
 
-    def on_ack_sent(self, relay: Relay) -> None:
+    def on_ack_sent(self, forwarding: ForwardingState) -> None:
         """Record a forwarded ACK in its dialog.
 
         An ACK that carries this server's Route entry is known to acknowledge a 2xx. The ACK for a
         failure response cannot have that entry, because it repeats the Route headers of the INVITE.
         """
-        dialog = relay.dialog
+        dialog = forwarding.dialog
         if dialog is None:
             return
-        dialog.on_ack(len(relay.dialog_id) > 0)
+        dialog.on_ack(len(forwarding.dialog_id) > 0)
         # SDP answer
         if (
             get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP
-            and relay.message.body
+            and forwarding.message.body
         ):
             if dialog.from_caller:
-                _store_dialog_sdp(dialog, relay.message.to_tag, relay.message, None)
+                _store_dialog_sdp(dialog, forwarding.message.to_tag, forwarding.message, None)
             else:
-                _store_dialog_sdp(dialog, relay.message.from_tag, None, relay.message)
+                _store_dialog_sdp(dialog, forwarding.message.from_tag, None, forwarding.message)
 
     def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
         """Restore the original CSeq, Call-ID and tags in a response that is forwarded without a
@@ -712,29 +726,29 @@ class CallTracker(DialogObserver):
 
     # -- policy functions -------------------------------------------------------------------------
 
-    def validate_in_dialog_request(self, relay: Relay) -> Validity:
+    def validate_in_dialog_request(self, forwarding: ForwardingState) -> Validity:
         """Check the CSeq, Request-URI and Route of an in-dialog request against its dialog record,
         and return the result as a `Validity`.
         """
-        dialog = self.find_dialog(relay)
-        if dialog is None or not relay.message.to_tag:
+        dialog = self.find_dialog(forwarding)
+        if dialog is None or not forwarding.message.to_tag:
             return Validity.NO_DIALOG
         return validate_in_dialog_request(
-            dialog, relay.message, relay.request_uri, relay.get_remaining_routes()
+            dialog, forwarding.message, forwarding.request_uri, forwarding.get_remaining_routes()
         )
 
-    def restore_route_from_dialog(self, relay: Relay) -> bool:
+    def restore_route_from_dialog(self, forwarding: ForwardingState) -> bool:
         """Set a request's Request-URI and Route from its dialog; return False if there is none."""
-        dialog = self.find_dialog(relay)
-        if dialog is None or not relay.message.to_tag:
+        dialog = self.find_dialog(forwarding)
+        if dialog is None or not forwarding.message.to_tag:
             return False
         target, routes = remote_target_and_route_set(dialog)
         if not target:
             return False
-        relay.request_uri = target
-        relay.remaining_routes = routes
-        relay.drops_last_route_value = True  # the existing Route headers are replaced
-        relay.loop_hash = -1
+        forwarding.request_uri = target
+        forwarding.remaining_routes = routes
+        forwarding.drops_last_route_value = True  # the existing Route headers are replaced
+        forwarding.loop_hash = -1
         return True
 
 
@@ -760,14 +774,14 @@ def _with_dialog_options(
     return None if draft == record else draft
 
 
-def _caller_identity_dialog_flags(relay: Relay) -> int:
+def _caller_identity_dialog_flags(forwarding: ForwardingState) -> int:
     """Return the dialog record flag that describes an INVITE's From header.
 
     The result is `FLAG_CALLER_AUTHENTICATED` if From names the authenticated user,
     `FLAG_CALLER_ANONYMOUS` if From is anonymous, and otherwise 0.
     """
-    uri = relay.message.from_uri
-    if user_at_host(uri) == relay.authenticated_caller:
+    uri = forwarding.message.from_uri
+    if user_at_host(uri) == forwarding.authenticated_caller:
         return FLAG_CALLER_AUTHENTICATED
     return FLAG_CALLER_ANONYMOUS if is_anonymous_uri(parse_uri(uri)) else 0
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.reject_reasons import gateway_cdr_fields
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.protected import ProtectedAddresses
@@ -17,7 +17,7 @@ EMPTY_BYTES = b""
 def set_callee_cdr_fields(
     dialog: Dialog,
     protected: ProtectedAddresses,
-    relay: Relay,
+    forwarding: ForwardingState,
     target: Target,
     callee_address: Address,
     flags: int,
@@ -29,53 +29,53 @@ def set_callee_cdr_fields(
     registered contact and its address is in `protected`, the addresses that are guarded against
     toll fraud.
     """
-    if _is_gateway_already_stored(dialog, relay, target):
+    if _is_gateway_already_stored(dialog, forwarding, target):
         return
     # Billing needs the number also if the caller named the gateway in the Request-URI.
     if flags or (
-        not target.methods and protected.contains(relay.worker.server_identity, callee_address)
+        not target.methods and protected.contains(forwarding.worker.server_identity, callee_address)
     ):
-        dialog.staged_extension_fields = gateway_cdr_fields(relay, target)
+        dialog.staged_extension_fields = gateway_cdr_fields(forwarding, target)
         if target.methods:  # an earlier branch may have stored a number
             dialog.stage_extension_field(b"number", EMPTY_BYTES)
-    if target.aor and not _to_uri_matches_aor(relay, target.aor):
+    if target.aor and not _to_uri_matches_aor(forwarding, target.aor):
         staged = dialog.staged_extension_fields or {}
         dialog.staged_extension_fields = {**staged, b"answered_by": target.aor}
 
 
-def _to_uri_matches_aor(relay: Relay, aor: bytes) -> bool:
+def _to_uri_matches_aor(forwarding: ForwardingState, aor: bytes) -> bool:
     """Return True if a request's To URI names `aor`.
 
     The dialog record then need not store separately which user answered.
     """
-    uri = relay.message.to_uri
+    uri = forwarding.message.to_uri
     if len(uri) == len(aor) + 4 and uri.endswith(aor):
         return True
-    domains = relay.worker.registrar.rules.domains
+    domains = forwarding.worker.registrar.rules.domains
     try:
         return domains.aor_key_for_uri(parse_uri(uri)) == aor
     except BadMessage:
         return False
 
 
-def _is_gateway_already_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
+def _is_gateway_already_stored(dialog: Dialog, forwarding: ForwardingState, target: Target) -> bool:
     """Return True if the dialog record already has the two CDR fields for the gateway `target`: its
     name, and the number that was sent to it.
 
     That can only be the case if `target` is the only gateway that was tried.
     """
-    tried = relay.gateways_tried
+    tried = forwarding.gateways_tried
     if tried is None or len(tried) != 1 or tried[0][0] is not target:
         return False
     return len(dialog.extension(b"number")) > 0
 
 
-def is_gateway_or_retargeted_uri(relay: Relay | None, target: Target) -> bool:
+def is_gateway_or_retargeted_uri(forwarding: ForwardingState | None, target: Target) -> bool:
     """Return True if a branch's `target` is a gateway, or a URI that the policy has put in place of
     the Request-URI.
 
-    A registered contact does not count as such a URI. The result is False if `relay` is None.
+    A registered contact does not count as such a URI. The result is False if `forwarding` is None.
     """
-    if relay is None or relay.gateways_tried is not None:
-        return relay is not None
-    return target.methods == 0 and target.uri != relay.message.request_uri
+    if forwarding is None or forwarding.gateways_tried is not None:
+        return forwarding is not None
+    return target.methods == 0 and target.uri != forwarding.message.request_uri

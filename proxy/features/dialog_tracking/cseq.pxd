@@ -7,18 +7,18 @@ from proxy.shm.packed cimport get_u32, put_u32
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.cseq cimport response_with_cseq
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.sip.message cimport Message, parse
 
 cdef int CSEQ
 
 @cython.locals(message=Message, cseq="unsigned int", changes=HeaderChanges)
-cpdef translate_in_dialog_request_cseq(Relay relay, Dialog dialog)
-cpdef restore_refer_event_id(Relay relay, Dialog dialog)
+cpdef translate_in_dialog_request_cseq(ForwardingState forwarding, Dialog dialog)
+cpdef restore_refer_event_id(ForwardingState forwarding, Dialog dialog)
 @cython.locals(dialog=Dialog, cseq="unsigned int")
 cpdef Message restore_response_cseq(DialogTracker tracker, Message response)
 @cython.locals(leg=Py_ssize_t, draft=bytearray)
 cpdef bytearray _dialog_record_with_cseq_offset(
     bytes tag, unsigned int received_cseq, unsigned int sent_cseq, bytes record)
 @cython.locals(record=bytes)
-cdef _store_cseq_offset_from_route(Relay relay, Dialog dialog)
+cdef _store_cseq_offset_from_route(ForwardingState forwarding, Dialog dialog)

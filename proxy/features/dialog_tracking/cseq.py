@@ -17,7 +17,7 @@ from proxy.core.cseq import (
     read_cseq_offset,
     response_with_cseq,
 )
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.layout import (
@@ -39,20 +39,20 @@ if not cython.compiled:
 _BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the number of pings in several hours
 
 
-def translate_in_dialog_request_cseq(relay: Relay, dialog: Dialog) -> None:
+def translate_in_dialog_request_cseq(forwarding: ForwardingState, dialog: Dialog) -> None:
     """Translate an in-dialog request's CSeq to the number that its receiver expects. The two differ
     once this server has sent requests of its own in the dialog.
     """
-    message = relay.message
-    if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in relay.flow_tokens:
-        _store_cseq_offset_from_route(relay, dialog)
+    message = forwarding.message
+    if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in forwarding.flow_tokens:
+        _store_cseq_offset_from_route(forwarding, dialog)
     cseq = forwarded_cseq(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
     )
-    if cseq == message.cseq or relay.original_cseq:
+    if cseq == message.cseq or forwarding.original_cseq:
         return
-    relay.original_cseq = message.cseq
-    changes = relay.header_changes()
+    forwarding.original_cseq = message.cseq
+    changes = forwarding.header_changes()
     changes.set_line_value(
         message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode())
     )
@@ -64,7 +64,7 @@ def translate_in_dialog_request_cseq(relay: Relay, dialog: Dialog) -> None:
             changes.set_line_value(index, value)
 
 
-def _store_cseq_offset_from_route(relay: Relay, dialog: Dialog) -> None:
+def _store_cseq_offset_from_route(forwarding: ForwardingState, dialog: Dialog) -> None:
     """Copy the CSeq offset from this server's Route entry into a dialog record that lacks it.
 
     The offset is missing if the 2xx was forwarded by a node that did not have the record, as in a
@@ -72,22 +72,27 @@ def _store_cseq_offset_from_route(relay: Relay, dialog: Dialog) -> None:
     """
     record = dialog.encoded_record
     if not get_u32(record, dialog.callee_leg_offset + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
-        received, shift = get_u32(record, INVITE_CSEQ_OFFSET), read_cseq_offset(relay.flow_tokens)
+        received, shift = (
+            get_u32(record, INVITE_CSEQ_OFFSET),
+            read_cseq_offset(forwarding.flow_tokens),
+        )
         if shift and received + shift <= MAX_CSEQ:
             store_cseq_offset_of_initial_invite(
-                dialog, relay.message.to_tag, received, received + shift
+                dialog, forwarding.message.to_tag, received, received + shift
             )
 
 
-def add_safety_margin_to_bye_cseq(relay: Relay, dialog: Dialog) -> None:
+def add_safety_margin_to_bye_cseq(forwarding: ForwardingState, dialog: Dialog) -> None:
     """Increase a BYE's CSeq by a safety margin if the dialog's CSeq offset may be out of date.
 
     A cluster node that is now unreachable may have sent requests of its own in the dialog. A CSeq
     that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
     """
     if dialog.commit_stamp == NOT_YET_REPLICATED_SENTINEL or dialog.store.is_split_brain():
-        cseq = outgoing_cseq(relay) if relay.original_cseq else relay.message.cseq
-        increase_cseq(relay, min(cseq + _BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - relay.message.cseq)
+        cseq = outgoing_cseq(forwarding) if forwarding.original_cseq else forwarding.message.cseq
+        increase_cseq(
+            forwarding, min(cseq + _BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - forwarding.message.cseq
+        )
 
 
 def store_cseq_offset_of_initial_invite(
@@ -121,7 +126,7 @@ def _dialog_record_with_cseq_offset(
     return draft
 
 
-def restore_refer_event_id(relay: Relay, dialog: Dialog) -> None:
+def restore_refer_event_id(forwarding: ForwardingState, dialog: Dialog) -> None:
     """Translate the `id` in the Event header of a NOTIFY back to the REFER's original CSeq.
 
     This is needed if the REFER was forwarded with another CSeq. `dialog` is the dialog as matched
@@ -130,8 +135,8 @@ def restore_refer_event_id(relay: Relay, dialog: Dialog) -> None:
     map_cseq = partial(
         original_cseq, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller
     )
-    for index, value in shift_cseq_references(relay.message, map_cseq).items():
-        relay.header_changes().set_line_value(index, value)
+    for index, value in shift_cseq_references(forwarding.message, map_cseq).items():
+        forwarding.header_changes().set_line_value(index, value)
 
 
 def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:

@@ -11,8 +11,8 @@ from typing import Final
 
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_trusted
-from proxy.core.relay import Relay
-from proxy.dialog.bridge import CallEndpoint, read_extension_field
+from proxy.core.relay import ForwardingState
+from proxy.dialog.bridge import CallPartyReference, read_extension_field
 from proxy.dialog.dialog import Dialog
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.message import Message
@@ -23,17 +23,17 @@ _MAX_STORED_CALLEE_TAG_BYTES: Final = 64  # how much of a callee's tag is used a
 _PRIVACY_ID: Final = b"Privacy: id\r\n"
 
 
-def store_caller_id_headers(relay: Relay) -> None:
+def store_caller_id_headers(forwarding: ForwardingState) -> None:
     """Store the caller ID headers of an initial INVITE in its dialog record, including the policy's
     changes to them.
 
     An asserted identity from an untrusted source is not stored (RFC 3325 §5).
     """
-    message, dialog = relay.message, relay.dialog
+    message, dialog = forwarding.message, forwarding.dialog
     if dialog is None:
         return
-    changes = relay.pending_header_changes or HeaderChanges(message)
-    is_source_trusted = is_trusted(relay.worker, relay.source)
+    changes = forwarding.pending_header_changes or HeaderChanges(message)
+    is_source_trusted = is_trusted(forwarding.worker, forwarding.source)
     lines = _privacy_header_if_requested(changes)
     for name in (*IDENTITY_HEADERS, b"Diversion", b"History-Info"):
         untrusted = [] if is_source_trusted or name not in IDENTITY_HEADERS else message.named(name)
@@ -55,7 +55,7 @@ def store_callee_privacy(dialog: Dialog, response: Message) -> None:
     )
 
 
-def stored_caller_id_headers(dialog: Dialog, party: CallEndpoint) -> bytes:
+def stored_caller_id_headers(dialog: Dialog, party: CallPartyReference) -> bytes:
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
     stored = dict(
         decode_pairs(

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.rules cimport parse_dialog_flag_letters
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
@@ -10,7 +10,7 @@ from proxy.sip.grammar cimport as_bytes
 cdef bytes REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
 
 cpdef CallTracker require_call_tracker(WorkerContext worker)
-@cython.locals(calls=CallTracker, relay=Relay)
+@cython.locals(calls=CallTracker, forwarding=ForwardingState)
 cpdef bint track_call(
     ProxyRequest request, str flags=*, int timeout=*, object sharing_tag=*
 ) except *

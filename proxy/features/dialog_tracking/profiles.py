@@ -30,21 +30,21 @@ def track_call(
     """
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError("only an initial INVITE can create a dialog")
-    calls, relay = require_call_tracker(request.worker), request.relay_state
+    calls, forwarding = require_call_tracker(request.worker), request.forwarding
     cluster = calls.dialog_tracker.store.cluster
     sharing_tag = as_bytes(sharing_tag)
     if sharing_tag and cluster is not None and not cluster.has_sharing_tag(sharing_tag):
         raise ValueError(f"[cluster] tags has no {as_text(sharing_tag)}")
     request.record_route()
     bits = parse_dialog_flag_letters(flags) if flags else 0
-    if not calls.create_dialog(relay, bits, timeout, sharing_tag):
+    if not calls.create_dialog(forwarding, bits, timeout, sharing_tag):
         request.rejected_by = REJECTED_BY_OVERLOAD_CONTROL
         return False
-    if relay.dialog is not None:
-        relay.dialog.cancelled = request.cancelled
+    if forwarding.dialog is not None:
+        forwarding.dialog.cancelled = request.cancelled
         fork = request.fork  # the fork of a failed `relay()`, which may have been the policy's last
         if fork is not None and fork.final_status:
-            calls.on_invite_rejected(relay, fork.final_status)
+            calls.on_invite_rejected(forwarding, fork.final_status)
         elif fork is not None and not fork.open_branch_count:
             fork.dialog_observer = calls
     return True

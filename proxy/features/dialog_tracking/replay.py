@@ -81,7 +81,7 @@ class TakenOverInviteReplay(TimerOwner):
         self.deferred_messages: list[Callable[[], None]] = []
         worker = request.worker
         self.policy_rerun_deadline = worker.now + _POLICY_REPLAY_TIMEOUT_S
-        request.relay_state.dialog, request.relay_state.dialog_id = dialog, dialog.did
+        request.forwarding.dialog, request.forwarding.dialog_id = dialog, dialog.did
         request.is_resumed_after_takeover = True
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
@@ -119,7 +119,7 @@ class TakenOverInviteReplay(TimerOwner):
             branch.callback_instead_of_resending is not None for branch in fork.branches
         )
 
-    # -- the core's `StoredInviteReplayAfterFailure` interface
+    # -- the core's `InviteRecovery` interface
     # -------------------------------------------------
 
     def peek_next_branch_to_restore(self) -> StoredBranch:
@@ -145,7 +145,7 @@ class TakenOverInviteReplay(TimerOwner):
         request, fork = self.request, self.request.fork
         assert fork is not None
         if targets is None:
-            targets = [default_target(request.relay_state, request.has_own_route)]
+            targets = [default_target(request.forwarding, request.has_own_route)]
         stored = self.branch_groups_to_restore.pop(0)
         matches = [_find_target(targets, item) for item in stored]
         for item, target in zip(stored, matches, strict=True):
@@ -160,15 +160,15 @@ class TakenOverInviteReplay(TimerOwner):
         """Restore the remaining branches of a taken-over call directly from its dialog record,
         because running the policy again has not recreated them.
         """
-        request, relay = self.request, self.request.relay_state
+        request, forwarding = self.request, self.request.forwarding
         request.stored_invite_replay = request.coroutine = request.awaited_operation = None
         request.dropped, request.rejected_by = False, b""
         self.may_send_invite = False  # a new INVITE would lack the policy's changes
         if request.fork is None:
-            relay.adds_record_route = True
+            forwarding.adds_record_route = True
             topology = get_topology_filter(request.worker)
-            relay.topology_hiding_state = (
-                relay.topology_hiding_state or topology.hiding_state_of_invite(request.message)
+            forwarding.topology_hiding_state = (
+                forwarding.topology_hiding_state or topology.hiding_state_of_invite(request.message)
             )
             if not request.ensure_transaction() or not request.create_fork():
                 return
@@ -236,10 +236,10 @@ class TakenOverInviteReplay(TimerOwner):
 
     def _restore_branch(self, fork: Fork, stored_branch: StoredBranch, target: Target) -> None:
         """Add a stored branch to the fork, as failed or as waiting for responses."""
-        relay = fork.relay
-        tried = relay.gateways_tried or []
+        forwarding = fork.forwarding
+        tried = forwarding.gateways_tried or []
         if stored_branch.gateway and (not tried or tried[-1][1] != stored_branch.gateway):
-            relay.gateways_tried = [*tried, (target, stored_branch.gateway)]
+            forwarding.gateways_tried = [*tried, (target, stored_branch.gateway)]
         fork.forwarding_attempt_number = stored_branch.forwarding_attempt_number
         fork.final_response_deadline_ms = stored_branch.ring_deadline_ms
         branch = fork.add_branch(target, stored_branch.max_breadth)
@@ -259,16 +259,20 @@ class TakenOverInviteReplay(TimerOwner):
         The callee then retransmits its latest response. If the previous worker crashed before it
         could send the INVITE, the callee starts ringing now.
         """
-        worker, relay, address = fork.worker, fork.relay, branch.destination
+        worker, forwarding, address = fork.worker, fork.forwarding, branch.destination
         assert address is not None
         layer, via_branch, listener = worker.transaction_layer, branch.via_branch, branch.listener
         branch.callback_instead_of_resending = None
         if branch.outgoing_cseq:
-            increase_cseq(relay, branch.outgoing_cseq - relay.message.cseq)
-            fork.original_cseq = relay.original_cseq
-        relay.top_via_with_received()
-        invite = relay.build_branch_request(branch.target, via_branch, listener, branch.max_breadth)
-        call = fork.server_transaction.call_id_hash if relay.topology_hiding_state is None else 0
+            increase_cseq(forwarding, branch.outgoing_cseq - forwarding.message.cseq)
+            fork.original_cseq = forwarding.original_cseq
+        forwarding.top_via_with_received()
+        invite = forwarding.build_branch_request(
+            branch.target, via_branch, listener, branch.max_breadth
+        )
+        call = (
+            fork.server_transaction.call_id_hash if forwarding.topology_hiding_state is None else 0
+        )
         is_ringing = address.hostport_with_uri_params in self.ringing_destinations
         # Timer B would have ended an older branch without a response. If the record is out of date,
         # its callee has forgotten the transaction and would take the INVITE for a new call.

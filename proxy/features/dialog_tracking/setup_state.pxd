@@ -3,7 +3,7 @@ cimport cython
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
 from proxy.core.reject_reasons cimport gateway_cdr_fields
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.fields cimport read_extension_field_value
@@ -35,7 +35,7 @@ cdef Py_ssize_t _put_branch(
 @cython.locals(size=Py_ssize_t)
 cdef Py_ssize_t _put_string(unsigned char *buffer, Py_ssize_t offset, bytes text) except -1
 @cython.locals(tried=tuple)
-cdef bytes _gateway_name(Relay relay, Target target)
+cdef bytes _gateway_name(ForwardingState forwarding, Target target)
 @cython.locals(offset=Py_ssize_t, size=Py_ssize_t)
 cdef list _split_blocks(bytes encoded)
 cdef list _read_strings(bytes block, Py_ssize_t offset, int count)

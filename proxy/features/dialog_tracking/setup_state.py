@@ -28,7 +28,7 @@ from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
 from proxy.core.reject_reasons import gateway_cdr_fields
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import read_extension_field_value
@@ -106,10 +106,10 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
     encoded = _encode_setup_state(request, fork, pid)
     if encoded == read_extension_field_value(dialog.encoded_record, _SETUP_STATE_EXTENSION_NAME):
         return
-    if fork.relay.gateways_tried is not None and dialog.staged_extension_fields is None:
+    if fork.forwarding.gateways_tried is not None and dialog.staged_extension_fields is None:
         last_branch = fork.branches[-1]
-        dialog.staged_extension_fields = gateway_cdr_fields(fork.relay, last_branch.target)
-        if last_branch.target is not fork.relay.gateways_tried[-1][0]:
+        dialog.staged_extension_fields = gateway_cdr_fields(fork.forwarding, last_branch.target)
+        if last_branch.target is not fork.forwarding.gateways_tried[-1][0]:
             # the number is unknown until a 2xx shows which branch has answered
             dialog.stage_extension_field(b"number", EMPTY_BYTES)
     dialog.set_extension(_SETUP_STATE_EXTENSION_NAME, encoded)
@@ -208,18 +208,19 @@ def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None
     return None
 
 
-def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
-    """Rebuild the `Relay` of an unanswered call from the INVITE stored in its dialog record.
+def restore_forwarding_state(worker: WorkerContext, dialog: Dialog) -> ForwardingState:
+    """Rebuild the `ForwardingState` of an unanswered call from the INVITE stored in its dialog
+    record.
 
     Its `gateways_tried` field is rebuilt from the stored branches.
     """
     state = CallSetupState(dialog.extension(_SETUP_STATE_EXTENSION_NAME))
-    relay = Relay.__new__(Relay)
-    relay.init_relay(worker, parse(state.invite), state.source, state.listener)
+    forwarding = ForwardingState.__new__(ForwardingState)
+    forwarding.init_forwarding_state(worker, parse(state.invite), state.source, state.listener)
     # A gateway has several branches after a challenge or with several addresses.
     tried = {branch.gateway: branch.target for branch in state.branches if branch.gateway}
-    relay.gateways_tried = [(target, name) for name, target in tried.items()] or None
-    return relay
+    forwarding.gateways_tried = [(target, name) for name, target in tried.items()] or None
+    return forwarding
 
 
 def copy_target_uri_and_path(target: Target, stored: Target) -> None:
@@ -250,7 +251,7 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
         if offset < _MAX_SETUP_STATE_BYTES and (
             branch.failure_status or len(branch.via_branch) > 0
         ):
-            offset = _put_branch(p, offset, branch, _gateway_name(fork.relay, branch.target))
+            offset = _put_branch(p, offset, branch, _gateway_name(fork.forwarding, branch.target))
     if offset >= _MAX_SETUP_STATE_BYTES or offset == call_end:
         return EMPTY_BYTES
     text = p[:offset]
@@ -301,12 +302,12 @@ def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
     return offset + 2 + size
 
 
-def _gateway_name(relay: Relay, target: Target) -> bytes:
+def _gateway_name(forwarding: ForwardingState, target: Target) -> bytes:
     """Return the name of the gateway to which `target` leads; empty bytes if it is not a
     gateway.
     """
-    if relay.gateways_tried is not None:
-        for tried in relay.gateways_tried:
+    if forwarding.gateways_tried is not None:
+        for tried in forwarding.gateways_tried:
             if tried[0] is target:
                 return tried[1]
     return EMPTY_BYTES

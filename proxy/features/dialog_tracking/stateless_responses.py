@@ -41,7 +41,7 @@ from proxy.features.dialog_tracking.setup_state import (
     find_stored_branch,
     load_setup_state,
     remove_setup_state_on_next_write,
-    restore_relay_state,
+    restore_forwarding_state,
 )
 from proxy.features.dialog_tracking.unreplicated import (
     cseq_offset_from_record_route,
@@ -117,15 +117,19 @@ def _store_branch_cdr_fields(
     the stored `branch`, because another worker forwarded the INVITE. Return the flags for the
     callee leg in the dialog record.
     """
-    relay = restore_relay_state(call_tracker.worker, dialog)
-    flags = LEG_FLAG_CALLEE_IS_EXTERNAL if is_gateway_or_retargeted_uri(relay, branch.target) else 0
-    for target, _ in relay.gateways_tried or ():
+    forwarding = restore_forwarding_state(call_tracker.worker, dialog)
+    flags = (
+        LEG_FLAG_CALLEE_IS_EXTERNAL
+        if is_gateway_or_retargeted_uri(forwarding, branch.target)
+        else 0
+    )
+    for target, _ in forwarding.gateways_tried or ():
         if target.uri == branch.target.uri and target.received == branch.target.received:
             branch.target = target
     set_callee_cdr_fields(
         dialog,
         call_tracker.worker.features[ProtectedAddresses],
-        relay,
+        forwarding,
         branch.target,
         source,
         flags,
@@ -152,13 +156,13 @@ def _store_inferred_cdr_fields(
     )
     if not gateway:
         return 0
-    relay = restore_relay_state(call_tracker.worker, dialog)
-    target = gateway.build_target(relay.request_uri, parse_uri(relay.request_uri).user)
-    earlier = [tried for tried in relay.gateways_tried or () if tried[1] != gateway.name_bytes]
-    relay.gateways_tried = [*earlier, (target, gateway.name_bytes)]
-    dialog.staged_extension_fields = gateway_cdr_fields(relay, target)
+    forwarding = restore_forwarding_state(call_tracker.worker, dialog)
+    target = gateway.build_target(forwarding.request_uri, parse_uri(forwarding.request_uri).user)
+    earlier = [tried for tried in forwarding.gateways_tried or () if tried[1] != gateway.name_bytes]
+    forwarding.gateways_tried = [*earlier, (target, gateway.name_bytes)]
+    dialog.staged_extension_fields = gateway_cdr_fields(forwarding, target)
     attempts = (0, MAX_RESOLVED_TARGETS)  # without and with credentials
-    if all(relay.make_via_branch(target, attempt) != response.branch for attempt in attempts):
+    if all(forwarding.make_via_branch(target, attempt) != response.branch for attempt in attempts):
         dialog.stage_extension_field(b"number", EMPTY_BYTES)
     return LEG_FLAG_CALLEE_IS_EXTERNAL
 

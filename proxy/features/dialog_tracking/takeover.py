@@ -236,7 +236,7 @@ class CallTakeover:
         return (
             None
             if fork.is_in_dialog or self.dialog_store.rules.is_anycast_cluster
-            else fork.relay.dialog
+            else fork.forwarding.dialog
         )
 
     def _is_handled_by_other_worker(self, fork: Fork, dialog: Dialog) -> bool:
@@ -512,7 +512,7 @@ class CallTakeover:
             request.source.hostport,
         )
         is_own = (
-            state.listener == LISTENER_ID_FOR_OWN_REQUESTS and request.relay_state.dialog is dialog
+            state.listener == LISTENER_ID_FOR_OWN_REQUESTS and request.forwarding.dialog is dialog
         )
         if not (is_same or is_own):
             return

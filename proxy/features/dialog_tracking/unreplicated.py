@@ -34,7 +34,7 @@ from proxy.sip.uri import parse_uri
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
-    from proxy.core.relay import Relay
+    from proxy.core.relay import ForwardingState
     from proxy.dialog.dialog import Dialog
     from proxy.dialog.store import DialogStore
     from proxy.dialog.tracker import DialogTracker
@@ -109,7 +109,7 @@ class UnreplicatedCallMessageFilter(Feature):
 
 
 def guess_branches_to_cancel(
-    tracker: DialogTracker, gateways: Any, cancel: Relay
+    tracker: DialogTracker, gateways: Any, cancel: ForwardingState
 ) -> list[tuple[Target, int]]:
     """Return the gateways to which to forward a CANCEL whose INVITE this node does not know. An
     unreachable cluster peer may have sent that INVITE to any gateway. The result is empty if there
@@ -139,7 +139,9 @@ def guess_branches_to_cancel(
     ]
 
 
-def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog | None:
+def recover_unreplicated_dialog(
+    tracker: DialogTracker, forwarding: ForwardingState
+) -> Dialog | None:
     """Return the dialog of an ACK or BYE whose call was answered through another cluster node.
 
     The dialog record is found by the dialog ID in the Route header. Its callee leg has not been
@@ -148,7 +150,7 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
     If there is no record either, the result is a placeholder dialog, or None if dialogs are not
     replicated. The result is also None for any other request.
     """
-    message, did = relay.message, relay.dialog_id
+    message, did = forwarding.message, forwarding.dialog_id
     if not did or not message.to_tag or message.method not in ("ACK", "BYE"):
         return None
     for caller, callee in ((message.from_tag, message.to_tag), (message.to_tag, message.from_tag)):
@@ -156,12 +158,14 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
         for record_key in (key, key + b"\0" + did):
             call = tracker.get_dialog(record_key)
             if call is not None and call.did == did and call.is_live:
-                leg = _callee_leg_from_request(relay, callee, caller == message.from_tag)
+                leg = _callee_leg_from_request(forwarding, callee, caller == message.from_tag)
                 call.edit_record(partial(_add_callee_leg, new_leg=leg))
-                _restore_cseq_shift(call, callee, read_cseq_offset(relay.flow_tokens))
+                _restore_cseq_shift(call, callee, read_cseq_offset(forwarding.flow_tokens))
                 return tracker.match_dialog(message, did)
     return (
-        _placeholder_dialog_for_request(tracker, relay) if tracker.store.rules.replicated else None
+        _placeholder_dialog_for_request(tracker, forwarding)
+        if tracker.store.rules.replicated
+        else None
     )
 
 
@@ -186,13 +190,15 @@ def infer_missed_2xx(dialog: Dialog, method: str) -> None:
     dialog.edit_encoded_record(mark_answered)
 
 
-def renumber_cseq_from_route_header(tracker: DialogTracker, relay: Relay) -> None:
+def renumber_cseq_from_route_header(tracker: DialogTracker, forwarding: ForwardingState) -> None:
     """Renumber the CSeq of an in-dialog request whose dialog record is missing. If this server has
     raised the dialog's CSeq numbers, it noted the amount in its Record-Route. The request's Route
     header brings that amount back.
     """
-    if read_cseq_offset(relay.flow_tokens):
-        translate_in_dialog_request_cseq(relay, _placeholder_dialog_for_request(tracker, relay))
+    if read_cseq_offset(forwarding.flow_tokens):
+        translate_in_dialog_request_cseq(
+            forwarding, _placeholder_dialog_for_request(tracker, forwarding)
+        )
 
 
 def cseq_offset_from_record_route(response: Message) -> int:
@@ -221,28 +227,30 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
         store_cseq_offset_of_initial_invite(dialog, tag, received, sent_cseqs[0])
 
 
-def _placeholder_dialog_for_request(tracker: DialogTracker, relay: Relay) -> Dialog:
+def _placeholder_dialog_for_request(tracker: DialogTracker, forwarding: ForwardingState) -> Dialog:
     """Return a stand-in `Dialog` for an in-dialog request whose dialog record has not yet arrived
     from another cluster node.
 
     The stand-in is built from the request's Call-ID, tags and Route header.
     """
-    message = relay.message
+    message = forwarding.message
     tags = message.from_tag, message.to_tag
-    caller, callee = tags if relay.is_sent_by_caller else tags[::-1]
-    shift = read_cseq_offset(relay.flow_tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_OFFSET else 0
+    caller, callee = tags if forwarding.is_sent_by_caller else tags[::-1]
+    shift = (
+        read_cseq_offset(forwarding.flow_tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_OFFSET else 0
+    )
     return placeholder_dialog(
         tracker.store,
         message.call_id,
         caller,
         callee,
-        relay.is_sent_by_caller,
-        relay.dialog_id,
+        forwarding.is_sent_by_caller,
+        forwarding.dialog_id,
         shift,
     )
 
 
-def _callee_leg_from_request(relay: Relay, tag: bytes, from_caller: bool) -> Leg:
+def _callee_leg_from_request(forwarding: ForwardingState, tag: bytes, from_caller: bool) -> Leg:
     """Use an in-dialog request to build the callee leg that is missing from a dialog record.
 
     `tag` is the callee's tag, and `from_caller` is True if the caller sent the request. In that
@@ -250,8 +258,13 @@ def _callee_leg_from_request(relay: Relay, tag: bytes, from_caller: bool) -> Leg
     """
     leg = Leg(tag, state=DialogState.EARLY)
     if from_caller:
-        leg.contact, leg.route_set = relay.request_uri, b",".join(relay.get_remaining_routes())
-        leg.real_address = relay.recipient_nat_address(leg.contact) if relay.flow_tokens else b""
+        leg.contact, leg.route_set = (
+            forwarding.request_uri,
+            b",".join(forwarding.get_remaining_routes()),
+        )
+        leg.real_address = (
+            forwarding.recipient_nat_address(leg.contact) if forwarding.flow_tokens else b""
+        )
     return leg
 
 

@@ -73,7 +73,7 @@ class VirtualIpWatcher:
             request = server.transaction_user
             if (
                 isinstance(request, ServerRequest)
-                and request.relay_state.is_invite
+                and request.forwarding.is_invite
                 and not request.in_dialog
                 and server.state < TransactionState.COMPLETED
                 and listeners[request.listener].host in virtual_ips

@@ -118,7 +118,7 @@ def acquire_channel(
     Emergency calls ignore both limits, and so does every call unless `enforces_limits` is set.
     """
     worker = request.worker
-    if not request.relay_state.is_invite:
+    if not request.forwarding.is_invite:
         return True
     if worker.dialog_tracker is not None:
         limit = _call_limit(table, gateway, resource) if enforces_limits else _UNLIMITED_CALLS
@@ -151,7 +151,7 @@ def acquire_channel(
 
 def release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
     """Stop counting a request's call against a gateway's concurrent call limit."""
-    if request.relay_state.is_invite and request.worker.dialog_tracker is not None:
+    if request.forwarding.is_invite and request.worker.dialog_tracker is not None:
         remove_from_profile(request, GATEWAY_CALLS_PROFILE, gateway.name_bytes)
         if resource:
             remove_from_profile(

@@ -2,10 +2,10 @@ cimport cython
 
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
-from proxy.core.pending cimport PendingResult
+from proxy.core.pending cimport AsyncOperation
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.core.relay cimport Relay
-from proxy.core.outcome cimport Outcome
+from proxy.core.relay cimport ForwardingState
+from proxy.core.outcome cimport RelayOutcome
 from proxy.features.gateways.affinity cimport has_user_affinity
 from proxy.features.gateways.channels cimport acquire_channel, release_channel
 from proxy.features.gateways.gateway_sets cimport FailoverTimeouts
@@ -46,7 +46,7 @@ cdef class GatewayFailover:
     cdef FailoverTimeouts timeouts
     cdef GatewaySelector selector
     cdef Fork fork
-    cdef Outcome pending_relay_outcome
+    cdef RelayOutcome pending_relay_outcome
     cdef Gateway gateway
     cdef double started_at
     cdef TrunkAuthentication trunk_auth
@@ -58,18 +58,18 @@ cdef class GatewayFailover:
     cdef _select_gateway_set(self)
     cdef _create_gateway_selector(self)
     @cython.locals(request=ProxyRequest, tried=list, gateway=Gateway)
-    cdef PendingResult try_next_gateway(self)
+    cdef AsyncOperation try_next_gateway(self)
     @cython.locals(wall_ms="long long", table=GatewayTable, gateway=Gateway)
     cdef Gateway _select_gateway(self)
     @cython.locals(gateways=InstalledGateways)
     cdef bint _acquire_channel(self, Gateway gateway, bint enforces_limits) except -1
-    @cython.locals(request=ProxyRequest, relay=Relay, target=Target, entry=list)
-    cdef PendingResult _start_attempt(self, Gateway gateway)
-    @cython.locals(request=ProxyRequest, outcome=Outcome, fork=Fork)
-    cdef PendingResult _send(self, Target target)
-    @cython.locals(outcome=Outcome, fork=Fork, gateway=Gateway, result=GatewayResult, target=Target,
+    @cython.locals(request=ProxyRequest, forwarding=ForwardingState, target=Target, entry=list)
+    cdef AsyncOperation _start_attempt(self, Gateway gateway)
+    @cython.locals(request=ProxyRequest, outcome=RelayOutcome, fork=Fork)
+    cdef AsyncOperation _send(self, Target target)
+    @cython.locals(outcome=RelayOutcome, fork=Fork, gateway=Gateway, result=GatewayResult, target=Target,
                    branch=Branch, is_rejected=bint, may_fail_over=bint)
-    cdef PendingResult on_awaited(self)
+    cdef AsyncOperation on_awaited(self)
     @cython.locals(accepting_gateway=Gateway, index=Py_ssize_t)
     cdef _on_accepted(self, Fork fork, Gateway current_gateway)
 

@@ -15,8 +15,8 @@ from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch
 from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.fork import Fork
-from proxy.core.outcome import Outcome
-from proxy.core.pending import PendingResult, rounded_timeout_s
+from proxy.core.outcome import RelayOutcome
+from proxy.core.pending import AsyncOperation, rounded_timeout_s
 from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, RECORDED_MISSING_AWAITS
 from proxy.core.proxy_request import ProxyRequest
@@ -157,7 +157,7 @@ class GatewayFailover:
     response_timeout: float | None
     result_converter: GatewayResultConverter | None
 
-    def __await__(self) -> Generator[PendingResult, None, Any]:
+    def __await__(self) -> Generator[AsyncOperation, None, Any]:
         self.was_awaited_by_policy = True
         if self.request.in_dialog:
             awaitable = _relay_in_dialog(self.request, self.ring_timeout, self.response_timeout)
@@ -166,7 +166,7 @@ class GatewayFailover:
             self._select_gateway_set()
             pending = self.try_next_gateway()
             while pending is not None:
-                if not cython.cast(PendingResult, pending).is_done:
+                if not cython.cast(AsyncOperation, pending).is_done:
                     yield pending
                 pending = self.on_awaited()
         if self.result_converter is None:
@@ -204,7 +204,7 @@ class GatewayFailover:
         self.may_wait_for_channel_quota = True
         # the current attempt
         self.fork: Fork | None = None
-        self.pending_relay_outcome: Outcome | None = None
+        self.pending_relay_outcome: RelayOutcome | None = None
         self.gateway: Gateway | None = None
         self.started_at = 0.0
         self.trunk_auth: TrunkAuthentication | None = None
@@ -246,7 +246,7 @@ class GatewayFailover:
 
     # -- choosing a gateway -----------------------------------------------------------------------
 
-    def try_next_gateway(self) -> PendingResult | None:
+    def try_next_gateway(self) -> AsyncOperation | None:
         """Send the request to the next gateway that has a free channel."""
         request, tried = self.request, self.result.tried
         if request.stored_invite_replay is not None:
@@ -317,11 +317,11 @@ class GatewayFailover:
             if gateways.active_call_estimates
             else None
         )
-        if estimate is not None and self.request.relay_state.is_invite:
+        if estimate is not None and self.request.forwarding.is_invite:
             estimate.estimated_calls += 1
         return True
 
-    def _reselect_gateway_of_previous_worker(self) -> PendingResult | None:
+    def _reselect_gateway_of_previous_worker(self) -> AsyncOperation | None:
         """Repeat the gateway choice of the worker from which this worker has taken over a ringing
         call.
 
@@ -368,13 +368,13 @@ class GatewayFailover:
 
     # -- one gateway ------------------------------------------------------------------------------
 
-    def _start_attempt(self, gateway: Gateway) -> PendingResult | None:
+    def _start_attempt(self, gateway: Gateway) -> AsyncOperation | None:
         """Send the request to a gateway for the first time."""
         request = self.request
-        relay, target = request.relay_state, _build_target_for_gateway(request, gateway)
+        forwarding, target = request.forwarding, _build_target_for_gateway(request, gateway)
         entry = [(target, gateway.name_bytes)]
-        relay.gateways_tried = (
-            entry if relay.gateways_tried is None else relay.gateways_tried + entry
+        forwarding.gateways_tried = (
+            entry if forwarding.gateways_tried is None else forwarding.gateways_tried + entry
         )
         self.result.tried.append(gateway)
         self.tried_targets.append(target)
@@ -382,7 +382,7 @@ class GatewayFailover:
         self.trunk_auth = self.post_dial_delay_timer = None
         return self._send(target)
 
-    def _send(self, target: Target) -> PendingResult | None:
+    def _send(self, target: Target) -> AsyncOperation | None:
         """Forward the request to the current gateway, and start its ringing timeout."""
         request, replay = self.request, self.request.stored_invite_replay
         self.has_failed_on_previous_worker = (
@@ -401,13 +401,13 @@ class GatewayFailover:
         # resent with credentials; the timeout keeps running
         if self.post_dial_delay_timer is not None:
             self.post_dial_delay_timer.branch = fork.branches[-1]
-        elif self.timeouts.max_post_dial_delay and request.relay_state.is_invite:
+        elif self.timeouts.max_post_dial_delay and request.forwarding.is_invite:
             self.post_dial_delay_timer = PostDialDelayTimer(
                 fork, self.timeouts.max_post_dial_delay, self.has_other_gateway
             )
         return outcome
 
-    def on_awaited(self) -> PendingResult | None:
+    def on_awaited(self) -> AsyncOperation | None:
         """Take the next failover step after the awaited operation has completed.
 
         That operation is either the attempt at the current gateway, or a wait for cluster peers to
@@ -459,7 +459,7 @@ class GatewayFailover:
         """
         if self.trunk_auth is None:
             self.trunk_auth = TrunkAuthentication(
-                self.gateways, self.request.relay_state, gateway, target
+                self.gateways, self.request.forwarding, gateway, target
             )
         return self.trunk_auth.prepare_retry(branch)
 
@@ -518,7 +518,7 @@ async def _relay_in_dialog(
 
 def _build_target_for_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
     """Return the target for a request to a gateway, with the number rewritten for it."""
-    request_uri, matcher = request.relay_state.request_uri, request.worker.emergency_call_matcher
+    request_uri, matcher = request.forwarding.request_uri, request.worker.emergency_call_matcher
     if gateway.advertised_hostport and _is_transfer_back_to_gateway(request):
         return gateway.build_target_with_same_uri(request_uri)
     uri = request._parsed_uri()
@@ -566,7 +566,7 @@ def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
     ):
         return False
     is_gateway_uri = (
-        canonical_uri_host(request.relay_state.request_uri)
+        canonical_uri_host(request.forwarding.request_uri)
         in request.worker.features[Gateways].configured_host_names
     )
     return is_gateway_uri and find_source_gateway(request) is not None

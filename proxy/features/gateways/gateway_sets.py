@@ -27,7 +27,7 @@ _PREFIX_ROUTING_SET_NAME = ""  # used as the set name in prefix-based routing
 _ACTIVE_CALLS_RECOUNT_INTERVAL_MS = 200
 
 
-class GatewayCallEstimate:
+class ActiveCallCountEstimate:
     """An estimate of a gateway's active calls, which avoids counting them for every request.
 
     It is the number counted at `counted_at_ms` plus the calls that this worker has routed to the
@@ -81,7 +81,7 @@ class Gateways(Feature):
         uris = {member.uri for group in sets.values() for member in group.members}
         # as configured, before any DNS lookup
         self.configured_host_names = frozenset(map(canonical_uri_host, uris))
-        self.active_call_estimates: dict[tuple[int, str], GatewayCallEstimate] = {}
+        self.active_call_estimates: dict[tuple[int, str], ActiveCallCountEstimate] = {}
         self._subsets_by_lb_resource: dict[tuple[int, str], GatewaySet] = {}
 
     def attach_hooks(self, features: FeatureRegistry) -> None:
@@ -186,7 +186,7 @@ class Gateways(Feature):
             estimate is None
             or not 0 <= worker.wall_ms - estimate.counted_at_ms < _ACTIVE_CALLS_RECOUNT_INTERVAL_MS
         ):
-            estimate = GatewayCallEstimate(
+            estimate = ActiveCallCountEstimate(
                 active_call_count(worker, gateway, resource), worker.wall_ms
             )
             self.active_call_estimates[gateway.state_table_row, resource] = estimate

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from proxy.constants import ALLOW_HEADER_LINE
-from proxy.core.client_request import ClientRequest
+from proxy.core.client_request import UacRequest
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.gateways.results import (
@@ -52,7 +52,7 @@ class _GatewayProbe(TimerOwner):
         self.gateway_name = gateway_name
         self.call_id = call_id
         self.is_done = False
-        self.request: ClientRequest | None = None
+        self.request: UacRequest | None = None
 
     def send_options_ping(
         self, gateway: Gateway, addresses: tuple[Address, ...] = (), address_index: int = 0
@@ -61,7 +61,7 @@ class _GatewayProbe(TimerOwner):
         build = partial(build_options_ping, gateway.uri, self.call_id)
         branch_seed = b"%b %d" % (self.call_id, address_index)
         report = partial(self._on_result, address_index)
-        self.request = ClientRequest(self.worker, "OPTIONS", branch_seed, build, report)
+        self.request = UacRequest(self.worker, "OPTIONS", branch_seed, build, report)
         self.request.addresses, self.request.address_index = addresses, address_index
         self.worker.transaction_layer.timers.start(
             self.worker.now, _PROBE_TIMEOUT_S, self, address_index

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.constants import SIP_PORT
-from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest, ignore_status
+from proxy.core.client_request import STATUS_TIMEOUT, UacRequest, ignore_status
 from proxy.core.context import WorkerContext
 from proxy.core.policy_errors import should_log_nth_error
 from proxy.errors import BadMessage
@@ -260,7 +260,7 @@ class TrunkRegistration:
             )
 
 
-class _RegisterRequest(ClientRequest):
+class _RegisterRequest(UacRequest):
     """An outbound REGISTER that passes the whole final response to its `TrunkRegistration`."""
 
     registration: TrunkRegistration

@@ -45,8 +45,8 @@ def record_gateway_result(
     # With a `username`, a challenge means that the gateway has rejected our credentials.
     if status >= 300 and status in CHALLENGE_STATUSES and not gateway.username:
         gateways.digest_retry_affinity.record_challenge(request.message.call_id, gateway)
-        will_be_retried = is_challenge_meant_for_caller(request.relay_state, branch)
-    if request.relay_state.is_invite and not will_be_retried:
+        will_be_retried = is_challenge_meant_for_caller(request.forwarding, branch)
+    if request.forwarding.is_invite and not will_be_retried:
         _count_gateway_call(table, row, branch, started_at, worker.now)
     if (
         200 <= status < 300

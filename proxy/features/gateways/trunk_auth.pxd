@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.core.branch cimport Branch
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.gateways.gateway cimport Gateway
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
@@ -12,10 +12,10 @@ cpdef bint is_challenged(Gateway gateway, Branch branch) except -1
 @cython.final
 cdef class TrunkAuthentication:
     cdef readonly object worker_gateways, digest_client
-    cdef readonly Relay relay_state
+    cdef readonly ForwardingState forwarding
     cdef readonly Gateway gateway
     cdef readonly Target target
     cdef bytes credentials
-    @cython.locals(relay=Relay, message=Message, response=Message)
+    @cython.locals(forwarding=ForwardingState, message=Message, response=Message)
     cpdef bint prepare_retry(self, Branch branch) except -1
     cpdef restore_cseq(self)

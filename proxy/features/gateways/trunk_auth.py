@@ -16,7 +16,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.cseq import increase_cseq
 from proxy.core.fork import Fork, ForkOwner
 from proxy.core.policy_errors import should_log_nth_error
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.targets import target_for_request_uri
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
@@ -50,10 +50,10 @@ class TrunkAuthentication:
     """The digest authentication state of one request towards one gateway."""
 
     def __init__(
-        self, worker_gateways: Any, relay_state: Relay, gateway: Gateway, target: Target
+        self, worker_gateways: Any, forwarding: ForwardingState, gateway: Gateway, target: Target
     ) -> None:
         self.worker_gateways = worker_gateways
-        self.relay_state = relay_state
+        self.forwarding = forwarding
         self.gateway = gateway
         self.target = target
         self.credentials = b""  # the header lines that the last attempt added to the target
@@ -70,22 +70,22 @@ class TrunkAuthentication:
         if response is None or not self.digest_client.accept_challenge(response):
             return False
         replace_response_with_503(branch)
-        relay, gateways = self.relay_state, self.worker_gateways
-        message = relay.message
+        forwarding, gateways = self.forwarding, self.worker_gateways
+        message = forwarding.message
         method, body = message.method.encode(), message.body
         cnonce = new_cnonce(gateways.random_float_function)
         lines = self.digest_client.authorization_headers(method, self.target.uri, cnonce, body)
         self.target.headers = self.target.headers.removesuffix(self.credentials) + lines
         self.credentials = lines
         cseq = self._choose_cseq_for_retry()
-        if cseq != message.cseq or relay.original_cseq:
-            increase_cseq(relay, cseq - message.cseq)
+        if cseq != message.cseq or forwarding.original_cseq:
+            increase_cseq(forwarding, cseq - message.cseq)
         return True
 
     def restore_cseq(self) -> None:
         """Restore the request's original CSeq, so that it can be sent to another gateway."""
-        if self.relay_state.original_cseq:
-            increase_cseq(self.relay_state, 0)
+        if self.forwarding.original_cseq:
+            increase_cseq(self.forwarding, 0)
 
     def _choose_cseq_for_retry(self) -> int:
         """Return the CSeq with which to resend the request with credentials (RFC 3261 §22.2).
@@ -93,8 +93,8 @@ class TrunkAuthentication:
         The CSeq stays unchanged if there is no tracked dialog that could renumber the later
         requests to match.
         """
-        relay, message = self.relay_state, self.relay_state.message
-        dialog = relay.dialog
+        forwarding, message = self.forwarding, self.forwarding.message
+        dialog = forwarding.dialog
         if dialog is not None and dialog.callee_leg_offset >= 0:
             return _allocate_retry_cseq(dialog, message.cseq) or message.cseq
         is_last = message.to_tag and message.method == "BYE"
@@ -154,36 +154,36 @@ def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now:
         return False
     if client is None:
         return False
-    dialog = fork.relay.dialog
+    dialog = fork.forwarding.dialog
     listener: Address = worker.server_identity.listeners[client.listener]
     profiles: NameValuePairs = []
     if (
         dialog is not None
         and dialog.from_caller
-        and _follows_dialog_route(fork.relay, branch.target)
+        and _follows_dialog_route(fork.forwarding, branch.target)
     ):
         profiles = dialog.profiles()
     gateway = find_gateway_of_call_leg(gateways, profiles, client.address, listener.hostport)
     if gateway is None or not gateway.username:
         return False
     fork.owner = _InDialogAuthRetry(
-        fork_owner, TrunkAuthentication(gateways, fork.relay, gateway, branch.target)
+        fork_owner, TrunkAuthentication(gateways, fork.forwarding, gateway, branch.target)
     )
     fork.owner.on_all_branches_failed(fork, now)
     return True
 
 
-def _follows_dialog_route(relay: Relay, target: Target) -> bool:
+def _follows_dialog_route(forwarding: ForwardingState, target: Target) -> bool:
     """Return True if an in-dialog request is sent to the remote target and along the route set
     stored for its dialog. Return False if its sender or the policy has directed it elsewhere.
     """
-    dialog = relay.dialog
+    dialog = forwarding.dialog
     if dialog is None or not contact_of_request_recipient(dialog):
         return False
     validity = validate_in_dialog_request(
-        dialog, relay.message, target.uri, relay.get_remaining_routes()
+        dialog, forwarding.message, target.uri, forwarding.get_remaining_routes()
     )
-    dialog_target = target_for_request_uri(relay)
+    dialog_target = target_for_request_uri(forwarding)
     routes = [(item.received, item.path, item.next_hop) for item in (target, dialog_target)]
     return validity in (Validity.VALID, Validity.BAD_CSEQ) and routes[0] == routes[1]
 

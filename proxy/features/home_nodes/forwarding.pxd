@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.hooks cimport Feature
 from proxy.registrar.lookup cimport Target, target_for
-from proxy.core.signing.signer cimport Signer
+from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.core.next_hop.flows cimport is_reachable
 from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
@@ -16,7 +16,7 @@ cdef double _HOME_NODE_RESPONSE_TIMEOUT_S
 cpdef list filter_reachable_bindings(WorkerContext worker, list phones)
 
 cdef class HomeNodeRouter(Feature):
-    cdef readonly Signer signer
+    cdef readonly BranchAndRouteSigner signer
     cdef readonly bytes own_address
     cdef readonly dict peer_addresses
     cpdef on_route_header_without_our_signature(self, object request)

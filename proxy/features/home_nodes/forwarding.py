@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.next_hop.flows import is_reachable
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.header_ids import RECORD_ROUTE, ROUTE
 from proxy.sip.message import Message
@@ -39,7 +39,7 @@ class HomeNodeRouter(Feature):
     """
 
     def __init__(
-        self, signer: Signer, own_address: bytes, peer_addresses: dict[int, bytes]
+        self, signer: BranchAndRouteSigner, own_address: bytes, peer_addresses: dict[int, bytes]
     ) -> None:
         self.signer = signer
         self.own_address = own_address
@@ -154,7 +154,7 @@ async def _relay_peer_request_to_bindings(request: ProxyRequest) -> None:
     """Deliver a request from another cluster node to local bindings, bypassing the policy."""
     if request.message.has(RECORD_ROUTE):
         request.record_route()
-        request.relay_state.dialog_id = PLACEHOLDER_DIALOG_ID
+        request.forwarding.dialog_id = PLACEHOLDER_DIALOG_ID
     targets = request.lookup()
     token_hash = request.uri.param(b"woken")
     if token_hash:

@@ -1,7 +1,7 @@
 cimport cython
-from proxy.core.pending cimport PendingResult, PendingOperations
+from proxy.core.pending cimport AsyncOperation, RunningAsyncOperations
 
-cdef class HttpLookup(PendingResult):
+cdef class HttpLookup(AsyncOperation):
     cdef HttpLookupClient client
     cdef object lookup_id, url
     cpdef object outcome(self)
@@ -9,7 +9,7 @@ cdef class HttpLookup(PendingResult):
 
 cdef class HttpLookupClient:
     cdef public object worker_index, last_lookup_id, send_to_lookups_process, counters, log
-    cdef PendingOperations pending_policy_operations
+    cdef RunningAsyncOperations pending_policy_operations
     cdef readonly dict lookups_by_id
     @cython.locals(lookup=HttpLookup)
     cpdef HttpLookup start_lookup(

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from proxy.core.pending import TIMED_OUT, PendingOperations, PendingResult
+from proxy.core.pending import TIMED_OUT, AsyncOperation, RunningAsyncOperations
 from proxy.limits.bounds import MAX_HTTP_REQUEST_BODY_BYTES, MAX_SIP_URI_BYTES
 from proxy.limits.counters import POLICY_HTTP_FAILURES, POLICY_HTTP_REQUESTS
 from proxy.shm.process_table import Counters
@@ -112,7 +112,7 @@ def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = 
     return _RESULT_HEADER_STRUCT.pack(lookup_id, status, failure) + body
 
 
-class HttpLookup(PendingResult):
+class HttpLookup(AsyncOperation):
     """A pending HTTP lookup that a policy awaits."""
 
     def __init__(
@@ -132,7 +132,7 @@ class HttpLookup(PendingResult):
         """Fail the lookup because its deadline has passed."""
         if self.client is not None and not self.is_done:
             self.client.on_timeout(self)
-        PendingResult.on_timer(self, timer, now)
+        AsyncOperation.on_timer(self, timer, now)
 
 
 class HttpLookupClient:
@@ -148,7 +148,7 @@ class HttpLookupClient:
         worker_index: int,
         initial_id: int,
         send_to_lookups_process: Callable[[bytes], bool],
-        pending_policy_operations: PendingOperations,
+        pending_policy_operations: RunningAsyncOperations,
         counters: Counters,
         log: EventLog,
     ) -> None:

@@ -1,12 +1,12 @@
 cimport cython
-from proxy.core.pending cimport PendingResult
+from proxy.core.pending cimport AsyncOperation
 
-cdef class PendingSqlWrite(PendingResult):
+cdef class PendingSqlWrite(AsyncOperation):
     cdef PolicySqlClient client
     cpdef finish(self, object result)
     cpdef object outcome(self)
 
-cdef class PendingSqlQuery(PendingResult):
+cdef class PendingSqlQuery(AsyncOperation):
     cdef PolicySqlClient client
     cpdef object outcome(self)
 

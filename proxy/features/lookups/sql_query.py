@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
-from proxy.core.pending import TIMED_OUT, PendingResult
+from proxy.core.pending import TIMED_OUT, AsyncOperation
 from proxy.limits.bounds import (
     MAX_SQL_PARAM_BYTES,
     MAX_SQL_PARAMS,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from proxy.core.context import EventLog
 
 SqlParameterValue = str | bytes | int | float | None
-StorageRequestSender = Callable[[int, FieldValues, PendingResult, float], None]
+StorageRequestSender = Callable[[int, FieldValues, AsyncOperation, float], None]
 
 _QUERY_STATUS_OK: Final = int(QueryStatus.ANSWERED)
 _QUERY_KIND_WITH_BYTES_VALUES: Final = int(QueryKind.POLICY_SQL_QUERY)
@@ -87,7 +87,7 @@ class SqlChange:
         return not self.failure
 
 
-class PendingSqlWrite(PendingResult):
+class PendingSqlWrite(AsyncOperation):
     """A pending SQL write, which is executed whether or not it is awaited."""
 
     def __init__(self, client: PolicySqlClient) -> None:
@@ -100,7 +100,7 @@ class PendingSqlWrite(PendingResult):
         """
         if not self.is_done and (failure := to_sql_result(result).failure):
             self.client.report_failure(failure)
-        PendingResult.finish(self, result)
+        AsyncOperation.finish(self, result)
 
     def outcome(self) -> SqlChange:
         """Return the result of the SQL write: the number of changed rows, or the failure."""
@@ -108,7 +108,7 @@ class PendingSqlWrite(PendingResult):
         return SqlChange(int(sql_result.first.get("count") or 0), sql_result.failure)
 
 
-class PendingSqlQuery(PendingResult):
+class PendingSqlQuery(AsyncOperation):
     """A pending SQL query that a policy awaits."""
 
     def __init__(self, client: PolicySqlClient) -> None:

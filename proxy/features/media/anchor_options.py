@@ -53,7 +53,7 @@ def anchor_request_media(
         return False
     if request.in_dialog or not track_call(request):
         return False
-    dialog = request.relay_state.dialog
+    dialog = request.forwarding.dialog
     if dialog is None:  # a spiral: the call is tracked on its first pass
         return False
     session = MediaSession()

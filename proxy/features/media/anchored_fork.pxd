@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.media.anchoring cimport load_media_session
 from proxy.features.media.profiles cimport is_websocket
@@ -13,7 +13,7 @@ from proxy.sip.message cimport Message
 cdef int RESOLVING_DNS
 
 @cython.locals(anchored_fork=AnchoredFork)
-cpdef Fork create_anchored_fork(Relay relay, Dialog dialog)
+cpdef Fork create_anchored_fork(ForwardingState forwarding, Dialog dialog)
 
 cdef class AnchoredFork(Fork):
     cdef object media_anchor

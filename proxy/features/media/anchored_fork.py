@@ -12,7 +12,7 @@ from functools import partial
 from proxy.core.branch import Branch
 from proxy.core.branch_states import RESOLVING_DNS
 from proxy.core.fork import Fork
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
 from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor, load_media_session
@@ -25,19 +25,19 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 
-def create_anchored_fork(relay: Relay, dialog: Dialog) -> Fork:
+def create_anchored_fork(forwarding: ForwardingState, dialog: Dialog) -> Fork:
     """Create the fork for a request in a call whose media is anchored. It is a plain `Fork` if no
     SDP needs rewriting.
     """
     media = (
-        get_sdp_rewriter(relay.worker, dialog)
-        if relay.message.method in SIP_METHODS_WITH_SDP
+        get_sdp_rewriter(forwarding.worker, dialog)
+        if forwarding.message.method in SIP_METHODS_WITH_SDP
         else None
     )
     if media is None:
         return Fork.__new__(Fork)
     anchored_fork = AnchoredFork.__new__(AnchoredFork)
-    anchored_fork.init_sdp_rewriting(media, relay.message, dialog)
+    anchored_fork.init_sdp_rewriting(media, forwarding.message, dialog)
     return anchored_fork
 
 
@@ -65,7 +65,7 @@ class AnchoredFork(Fork):
 
     def send_branch(self, branch: Branch, now: float) -> None:
         """Send a branch's request once the media relay has rewritten its SDP."""
-        message = self.relay.message
+        message = self.forwarding.message
         if message is not self.original_request and message not in self.rewritten_offers.values():
             self.original_request = message  # the policy has replaced the body
             self.rewritten_offers.clear()
@@ -76,7 +76,7 @@ class AnchoredFork(Fork):
         offer_key = self._offer_key(branch, address)
         offer = self.rewritten_offers.get(offer_key)
         if offer is not None:
-            self.relay.message = offer
+            self.forwarding.message = offer
             Fork.send_branch(self, branch, now)
             return
         branch.state = RESOLVING_DNS
@@ -95,7 +95,7 @@ class AnchoredFork(Fork):
         Branches normally share one offer, with an empty key. A branch whose callee needs its own
         encryption or network gets its own offer, and the key is its Via branch.
         """
-        source = self.relay.source
+        source = self.forwarding.source
         has_no_websocket = not (is_websocket(address.transport) or is_websocket(source.transport))
         if self.is_in_dialog or (
             self.branches_can_share_offer and has_no_websocket and address.is_v6 == source.is_v6
@@ -105,7 +105,7 @@ class AnchoredFork(Fork):
             branch.resolved_address_index
             + MAX_RESOLVED_TARGETS * self.count_earlier_branches_to_target(branch)
         )
-        return self.relay.make_via_branch(branch.target, attempt)
+        return self.forwarding.make_via_branch(branch.target, attempt)
 
     def _on_offer_rewritten(self, offer_key: bytes, offer: Message | None) -> None:
         """Send the branches that were waiting for the media relay to rewrite their SDP offer. If
@@ -117,7 +117,7 @@ class AnchoredFork(Fork):
             if branch.state != RESOLVING_DNS:
                 continue  # cancelled meanwhile
             if offer is None:
-                self.relay.is_media_relay_available = False
+                self.forwarding.is_media_relay_available = False
                 self.close_branch(branch, 503, None, now)
             else:
                 self.send_branch(branch, now)

@@ -29,7 +29,7 @@ cdef class MediaAnchor:
     @cython.locals(tracker=DialogTracker, reloaded=Dialog)
     cpdef Dialog get_current_dialog(self, Dialog dialog)
     @cython.locals(text=bytes, cached=bytes, current_dialog=Dialog, session=MediaSession,
-                   rewrite=SdpRewrite)
+                   rewrite=PendingSdpRewrite)
     cpdef bint rewrite_sdp(
         self, Dialog dialog, Message message, object callback, Address receiver=*, bytes branch=*,
         bint is_exact=*) except -1
@@ -41,7 +41,7 @@ cdef class MediaAnchor:
     cpdef on_session_deleted(self, Dialog dialog, bytes session_id, str recording, dict ng_response)
 
 @cython.final
-cdef class SdpRewrite:
+cdef class PendingSdpRewrite:
     cdef MediaAnchor media_anchor
     cdef Dialog dialog
     cdef Message message

@@ -114,7 +114,7 @@ class MediaAnchor:
         if cached:
             callback(with_sdp(message, cached))
         else:
-            rewrite = SdpRewrite(
+            rewrite = PendingSdpRewrite(
                 self, current_dialog, message, text, callback, receiver, branch, is_exact
             )
             rewrite.send_sdp_to_relay(session)
@@ -268,7 +268,7 @@ class MediaAnchor:
         current_dialog.edit_encoded_record(partial(_copy_without_media_session, stats))
 
 
-class SdpRewrite:
+class PendingSdpRewrite:
     """One SDP offer or answer being sent to a media relay, with failover to other relays."""
 
     def __init__(

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.media.anchored_fork cimport create_anchored_fork
 from proxy.features.media.stateless_sdp cimport rewrite_stateless_sdp
@@ -14,7 +14,7 @@ cdef int FLAGS_OFFSET, FLAG_USES_MEDIA_RELAY
 cdef class MediaHooks(Feature):
     cdef WorkerContext worker
     @cython.locals(dialog=Dialog, message=Message)
-    cpdef object create_fork(self, Relay relay)
+    cpdef object create_fork(self, ForwardingState forwarding)
     cpdef bint delay_stateless_forwarding(
         self, Message message, object resume, Address receiver
     ) except -1

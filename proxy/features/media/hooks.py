@@ -9,7 +9,7 @@ import cython
 
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
 from proxy.features.media.anchored_fork import create_anchored_fork
 from proxy.features.media.anchoring import MediaAnchor
@@ -29,20 +29,20 @@ class MediaHooks(Feature):
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
 
-    def create_fork(self, relay: Relay) -> Any:
+    def create_fork(self, forwarding: ForwardingState) -> Any:
         """Return a fork that rewrites SDP, if the call uses a media relay or the request is an
         in-dialog request that may start an SDP exchange. Otherwise return None.
         """
-        dialog = relay.dialog
+        dialog = forwarding.dialog
         if dialog is None:
             return None
         if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY:
-            return create_anchored_fork(relay, dialog)
-        message = relay.message
+            return create_anchored_fork(forwarding, dialog)
+        message = forwarding.message
         if dialog.callee_leg_offset >= 0 and (
-            relay.is_invite or message.body_end > message.body_start
+            forwarding.is_invite or message.body_end > message.body_start
         ):
-            return create_anchored_fork(relay, dialog)
+            return create_anchored_fork(forwarding, dialog)
         return None
 
     def delay_stateless_forwarding(

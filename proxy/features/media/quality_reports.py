@@ -11,7 +11,7 @@ import re
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.record import dialog_key, find_leg_offset
@@ -46,7 +46,9 @@ def accept_quality_report(request: ProxyRequest) -> bool:
     return True
 
 
-def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Message) -> None:
+def _store_quality_report(
+    tracker: DialogTracker, signer: BranchAndRouteSigner, message: Message
+) -> None:
     """Add a quality report to its call's dialog record, unless the CDR is already written."""
     match, metrics = _DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
     if match is None or not metrics:

@@ -26,7 +26,7 @@ from typing import Final
 from proxy.core.branch import STATUS_FLOW_FAILED
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.signing.flow_token import flow_token, nat_address_from_flow_tokens
 from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
@@ -55,19 +55,19 @@ _HOSTPORT_TRANSPORT_PATTERN: Final = rb"([\w.:\[\]-]+)(?:~([a-z]+))?"
 _TRANSPORT_PARAM_PATTERN: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 
-def add_path(relay: Relay) -> None:
+def add_path(forwarding: ForwardingState) -> None:
     """Add a Path header with flow tokens to a REGISTER.
 
     The registrar then sends requests for the phone through this server.
 
     Registrars reject Path without `Supported: path`, so that header is added if the phone did not
     send it. Such a phone may reject a response that contains Path.
-    `relay.strips_path_from_response` is therefore set, which removes Path from the response.
+    `forwarding.strips_path_from_response` is therefore set, which removes Path from the response.
     """
-    message = relay.message
+    message = forwarding.message
     signer, real_address = (
-        relay.worker.branch_and_route_signer,
-        relay.source.hostport_with_uri_params,
+        forwarding.worker.branch_and_route_signer,
+        forwarding.source.hostport_with_uri_params,
     )
     params: list[bytes] = []
     for contact in parse_contacts(message.headers(CONTACT)):
@@ -82,14 +82,14 @@ def add_path(relay: Relay) -> None:
                 )
             )
             params.append(_build_hostport_path_param(_CONTACT_PATH_PARAM, parse_uri(contact.uri)))
-    listener = relay.worker.server_identity.contact_address(relay.listener, b"")
+    listener = forwarding.worker.server_identity.contact_address(forwarding.listener, b"")
     params.append(_build_hostport_path_param(_SOCKET_PATH_PARAM, parse_uri(b"sip:" + listener)))
     if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
         params.append(b";ob")
-    relay.path_flow_tokens = b"".join(dict.fromkeys(params))
+    forwarding.path_flow_tokens = b"".join(dict.fromkeys(params))
     if b"path" not in [option.lower() for option in message.values(SUPPORTED)]:
-        relay.strips_path_from_response = True
-        relay.header_changes().add(b"Supported", b"path")
+        forwarding.strips_path_from_response = True
+        forwarding.header_changes().add(b"Supported", b"path")
 
 
 class EdgeProxy(Feature):
@@ -101,7 +101,7 @@ class EdgeProxy(Feature):
         # the registrar for accepted bindings, with the worker's rules that it was derived from
         self._registrar: tuple[RegistrarRules, Registrar] | None = None
 
-    def target_encoded_in_own_route_entry(self, relay: Relay) -> Target | None:
+    def target_encoded_in_own_route_entry(self, forwarding: ForwardingState) -> Target | None:
         """Return the target for the phone that the flow token in this server's Path entry
         identifies, using the phone's current connection.
 
@@ -109,66 +109,68 @@ class EdgeProxy(Feature):
             RequestRejected: With 430 Flow Failed (RFC 5626 §5.3), if the phone has no open
                 connection, or if the token is invalid and the Request-URI leads back to us.
         """
-        if _FLOW_TOKEN_PATH_PARAM not in relay.flow_tokens:
+        if _FLOW_TOKEN_PATH_PARAM not in forwarding.flow_tokens:
             return None
-        target = _build_target_from_flow_token(relay)
-        if target.received == relay.source.hostport_with_uri_params:
+        target = _build_target_from_flow_token(forwarding)
+        if target.received == forwarding.source.hostport_with_uri_params:
             return None  # the phone itself uses the Path as its route (RFC 5626 §5.3)
-        if relay.get_remaining_routes():
-            return _target_behind_proxy(target, relay.get_remaining_routes()[0])
+        if forwarding.get_remaining_routes():
+            return _target_behind_proxy(target, forwarding.get_remaining_routes()[0])
         if not target.received:
-            if relay.worker.server_identity.is_ours(parse_uri(target.uri)):
+            if forwarding.worker.server_identity.is_ours(parse_uri(target.uri)):
                 raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
             return None
         # like a local contact, so a large request does not try TCP
         target.methods = ALL_METHODS_MASK
-        retarget_if_flow_closed(relay, target)
-        if not is_reachable(relay.worker, target):
+        retarget_if_flow_closed(forwarding, target)
+        if not is_reachable(forwarding.worker, target):
             raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
         return target
 
-    def on_fork_succeeded(self, relay: Relay) -> None:
+    def on_fork_succeeded(self, forwarding: ForwardingState) -> None:
         """Store a binding that the registrar has accepted, so that it gets NAT keepalives."""
-        if not relay.path_flow_tokens:
+        if not forwarding.path_flow_tokens:
             return
-        worker = relay.worker
-        if relay.source.flow and worker.open_connection_tables is not None:
-            worker.open_connection_tables.mark_registered(relay.source.flow)
+        worker = forwarding.worker
+        if forwarding.source.flow and worker.open_connection_tables is not None:
+            worker.open_connection_tables.mark_registered(forwarding.source.flow)
         if self._registrar is None or self._registrar[0] is not worker.registrar.rules:
             self._registrar = (
                 worker.registrar.rules,
                 registrar_without_expiry_limits(worker.registrar),
             )
-        local_address: Address = worker.server_identity.listeners[relay.listener]
+        local_address: Address = worker.server_identity.listeners[forwarding.listener]
         with suppress(BadMessage):  # the phone already has its 200
-            response = parse(worker.transaction_layer.last_response(relay.message))
-            granted = copy_register_with_granted_expiry(relay.message, response)
+            response = parse(worker.transaction_layer.last_response(forwarding.message))
+            granted = copy_register_with_granted_expiry(forwarding.message, response)
             self._registrar[1].save(
-                granted, relay.source, local_address.hostport_with_uri_params, worker.wall_ms
+                granted, forwarding.source, local_address.hostport_with_uri_params, worker.wall_ms
             )
 
 
-def _build_target_from_flow_token(relay: Relay) -> Target:
+def _build_target_from_flow_token(forwarding: ForwardingState) -> Target:
     """Return the target for the phone that the flow token in this server's Path entry names.
 
     The target has the phone's Contact and real address. The listener that the phone uses becomes
     the request's outgoing listener. Without a valid token, the target is the Request-URI, and
     `Target.received` is empty.
     """
-    signer, tokens = relay.worker.branch_and_route_signer, relay.flow_tokens
-    for uri in (relay.request_uri, *_rebuild_contact_uris_from_path(relay)):
+    signer, tokens = forwarding.worker.branch_and_route_signer, forwarding.flow_tokens
+    for uri in (forwarding.request_uri, *_rebuild_contact_uris_from_path(forwarding)):
         with suppress(BadMessage):
             if real_address := nat_address_from_flow_tokens(
                 signer, tokens, _FLOW_TOKEN_PATH_PARAM, _PATH_TOKEN_ENCRYPTION_CONTEXT, uri
             ):
                 for endpoint in _parse_hostports_in_path_param(tokens, _SOCKET_PATH_PARAM)[:1]:
-                    relay.outgoing_listener = relay.worker.server_identity.listener_for_route_uri(
-                        parse_uri(b"sip:" + endpoint), relay.outgoing_listener
+                    forwarding.outgoing_listener = (
+                        forwarding.worker.server_identity.listener_for_route_uri(
+                            parse_uri(b"sip:" + endpoint), forwarding.outgoing_listener
+                        )
                     )
                 target = target_for(uri)
                 target.received = real_address
                 return target
-    return target_for(relay.request_uri)
+    return target_for(forwarding.request_uri)
 
 
 def _target_behind_proxy(phone: Target, route: bytes) -> Target:
@@ -185,19 +187,19 @@ def _target_behind_proxy(phone: Target, route: bytes) -> Target:
     return target
 
 
-def _rebuild_contact_uris_from_path(relay: Relay) -> list[bytes]:
+def _rebuild_contact_uris_from_path(forwarding: ForwardingState) -> list[bytes]:
     """Return the phone's possible Contact URIs, in case the registrar rewrote the Request-URI.
 
     This server's Path entry lists the host, port and transport of each registered Contact. For each
     of these Contacts, the result has a copy of the Request-URI with that host, port and transport.
     """
-    scheme, _, rest = relay.request_uri.partition(b":")
+    scheme, _, rest = forwarding.request_uri.partition(b":")
     user, at_sign, rest = rest.rpartition(b"@")
     _, semicolon, params = rest.partition(b";")
     params = _TRANSPORT_PARAM_PATTERN.sub(b"", semicolon + params)
     return [
         scheme + b":" + user + at_sign + endpoint + params
-        for endpoint in _parse_hostports_in_path_param(relay.flow_tokens, _CONTACT_PATH_PARAM)
+        for endpoint in _parse_hostports_in_path_param(forwarding.flow_tokens, _CONTACT_PATH_PARAM)
     ]
 
 

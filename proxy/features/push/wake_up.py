@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from proxy.core.branch import Branch
     from proxy.core.context import WorkerContext
     from proxy.core.fork import Fork
-    from proxy.core.pending import PendingResult
-    from proxy.core.relay import Relay
+    from proxy.core.pending import AsyncOperation
+    from proxy.core.relay import ForwardingState
     from proxy.sip.message import Message
 
 _PUSH_EVENT_BY_METHOD: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
@@ -102,7 +102,7 @@ class BranchAwaitingPush(TimerOwner):
             if not self.notifier.poll_registration(self, now):
                 self.is_done_waiting = True
 
-    def resume(self, pending: PendingResult) -> None:
+    def resume(self, pending: AsyncOperation) -> None:
         """Handle the response to the HTTP request `pending`, which sent the push notification, or
         its timeout.
         """
@@ -116,7 +116,7 @@ class PushNotifier(Feature):
         self.worker = worker
         self.request_store = request_store
 
-    def triggers_push(self, method: str) -> bool:
+    def method_triggers_push_notification(self, method: str) -> bool:
         """Return True if push is enabled and requests of this method trigger it."""
         return method in _PUSH_EVENT_BY_METHOD and self.worker.registrar.rules.push is not None
 
@@ -129,8 +129,8 @@ class PushNotifier(Feature):
         respond.
         """
         fork = cast("Fork", branch.fork)
-        request, push_client = fork.relay.message, branch.target.push_notification_data
-        if push_client is None or not self.triggers_push(request.method):
+        request, push_client = fork.forwarding.message, branch.target.push_notification_data
+        if push_client is None or not self.method_triggers_push_notification(request.method):
             return False
         waiting_branch = BranchAwaitingPush(self, branch, push_client, request, now)
         is_awake = not push_client.is_unreachable and is_reachable(self.worker, branch.target)
@@ -159,7 +159,7 @@ class PushNotifier(Feature):
         if (
             push_client is None
             or push_client.is_unreachable
-            or not self.triggers_push(fork.relay.message.method)
+            or not self.method_triggers_push_notification(fork.forwarding.message.method)
         ):
             return
         target.push_notification_data = push_client._replace(is_unreachable=True)
@@ -170,17 +170,17 @@ class PushNotifier(Feature):
         """Store a request in shared memory for crash recovery, then send the push notification.
         Return False if it cannot be stored.
         """
-        relay, now_s = cast("Fork", waiting_branch.branch.fork).relay, self.worker.wall
+        forwarding, now_s = cast("Fork", waiting_branch.branch.fork).forwarding, self.worker.wall
         push = self.worker.registrar.rules.push
         key = stored_request_key(waiting_branch.request, waiting_branch.push_contact.token)
         # stored by a crashed worker, which already sent the push
         stored_expiry = self.request_store.stored_request_expiry(key)
         expires_at = stored_expiry or now_s + int(push.wait_for_register_s if push else 0)
-        if not self.request_store.store(key, relay, expires_at):
+        if not self.request_store.store(key, forwarding, expires_at):
             self.worker.counters.add(counter_ids.PUSH_NOTIFICATIONS_FAILED, 1)
             return False
         waiting_branch.stored_request_key, waiting_branch.deadline = key, now + expires_at - now_s
-        waiting_branch.caller_id_for_push = push_caller_fields(relay)
+        waiting_branch.caller_id_for_push = push_caller_fields(forwarding)
         if not stored_expiry:
             self._send_push(waiting_branch, _PUSH_EVENT_BY_METHOD[waiting_branch.request.method])
         return True
@@ -306,7 +306,7 @@ class PushNotifier(Feature):
         """
         worker, fork = self.worker, cast("Fork", waiting_branch.branch.fork)
         if HomeNodeRouter in worker.features:
-            called_uri = fork.relay.request_uri
+            called_uri = fork.forwarding.request_uri
             target = worker.features[HomeNodeRouter].home_node_target_for_pushed_phone(
                 waiting_branch.request, called_uri, phone
             )
@@ -368,9 +368,9 @@ class PushNotifier(Feature):
         return False
 
 
-def push_caller_fields(relay: Relay) -> dict[str, str]:
+def push_caller_fields(forwarding: ForwardingState) -> dict[str, str]:
     """Return the caller's URI and display name for a push; empty if they are withheld."""
-    message, changes = relay.message, relay.pending_header_changes
+    message, changes = forwarding.message, forwarding.pending_header_changes
     changed_from = changes.changed_value(FROM) if changes is not None else b""
     address = parse_name_addr(changed_from or message.value(message.first_header_index(FROM)))
     if asks_for_identity_privacy(message, changes) or is_anonymous_uri(parse_uri(address.uri)):

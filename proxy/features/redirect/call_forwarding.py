@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from proxy.core.fork import Fork
-from proxy.core.outcome import Outcome
+from proxy.core.outcome import RelayOutcome
 from proxy.dialog.decoded import DialogRecord
 from proxy.errors import BadMessage
 from proxy.features.media.anchored_fork import AnchoredFork
@@ -27,8 +27,8 @@ _REASON_PARAM_PATTERN = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IG
 
 
 async def follow_redirect(
-    request: ProxyRequest, outcome: Outcome | GatewayResult, max_redirects: int
-) -> Outcome | GatewayResult:
+    request: ProxyRequest, outcome: RelayOutcome | GatewayResult, max_redirects: int
+) -> RelayOutcome | GatewayResult:
     """Forward a call to the Contact of a registered phone's 3xx response, and return the new
     outcome. This implements `request.follow()`.
 
@@ -55,22 +55,26 @@ async def follow_redirect(
 
 async def _route_redirected(
     request: ProxyRequest, new_uri: bytes, owner: bytes, diversion_header: bytes, max_redirects: int
-) -> Outcome | GatewayResult:
+) -> RelayOutcome | GatewayResult:
     """Run the routing policy for the new URI from a 3xx response.
 
     The forwarded call counts as made by `owner`, the user whose phone sent the 3xx. If the
     forwarded call fails, the request gets its previous Request-URI and headers back.
     """
-    relay, previous_outcome, forwarder = request.relay_state, request.outcome, request.forwarded_by
-    uri = relay.request_uri
-    changes = relay.pending_header_changes
+    forwarding, previous_outcome, forwarder = (
+        request.forwarding,
+        request.outcome,
+        request.forwarded_by,
+    )
+    uri = forwarding.request_uri
+    changes = forwarding.pending_header_changes
     message = _message_before_media_relay(request)
     # a copy of the current header changes
     changes = None if changes is None else changes.copy_without(())
-    referred_uri, relay.uri_from_3xx_or_refer = relay.uri_from_3xx_or_refer, new_uri
+    referred_uri, forwarding.uri_from_3xx_or_refer = forwarding.uri_from_3xx_or_refer, new_uri
     request.forwarded_by = user_for_aor(request.worker, owner)
     _record_forwarding_user(request, owner)
-    relay.header_changes().add(b"Diversion", diversion_header)
+    forwarding.header_changes().add(b"Diversion", diversion_header)
     request.set_request_uri(new_uri)
     request.fallback_response_status, was_tracked = 0, request.dialog is not None
     try:
@@ -86,15 +90,15 @@ async def _route_redirected(
         # further redirects are billed to the new callee
         final_outcome = await follow_redirect(request, outcome, max_redirects)
     finally:
-        request.forwarded_by, relay.uri_from_3xx_or_refer = forwarder, referred_uri
+        request.forwarded_by, forwarding.uri_from_3xx_or_refer = forwarder, referred_uri
     if final_outcome.status >= 300:
         _record_forwarding_user(request, b"" if forwarder is None else forwarder.aor)
         request.set_request_uri(uri)
-        relay.pending_header_changes, relay.message = changes, message
+        forwarding.pending_header_changes, forwarding.message = changes, message
         # Rewritten headers stay in `originals`, because late responses still carry them.
-        for header, value in [*relay.headers_before_rewrite.items()]:
-            relay.rewrite_dialog_header(
-                header, relay.header_changes().changed_value(header) or value
+        for header, value in [*forwarding.headers_before_rewrite.items()]:
+            forwarding.rewrite_dialog_header(
+                header, forwarding.header_changes().changed_value(header) or value
             )
     return final_outcome
 
@@ -103,7 +107,7 @@ def _message_before_media_relay(request: ProxyRequest) -> Message:
     """Return the request as it was before the media relay rewrote its SDP. Changes that the policy
     made to the SDP are included.
     """
-    fork, message = request.fork, request.relay_state.message
+    fork, message = request.fork, request.forwarding.message
     if isinstance(fork, AnchoredFork) and message in fork.rewritten_offers.values():
         return fork.original_request
     return message
@@ -180,10 +184,10 @@ def _find_redirector_and_suppress_3xx(fork: Fork | None, first_branch: int) -> T
     return best.target if is_redirect and best.target.aor else None
 
 
-def _outcome_without_forwarding(status: int) -> Outcome:
-    """Return the result of a request that was not forwarded: an `Outcome` that a policy can await
-    and that already has the final status code `status`.
+def _outcome_without_forwarding(status: int) -> RelayOutcome:
+    """Return the result of a request that was not forwarded: a `RelayOutcome` that a policy can
+    await and that already has the final status code `status`.
     """
-    outcome = Outcome()
+    outcome = RelayOutcome()
     outcome.end(status)
     return outcome

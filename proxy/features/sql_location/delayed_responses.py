@@ -21,7 +21,7 @@ from proxy.limits.counters import (
     DATABASE_WAIT_TIMEOUTS,
     RESPONSES_DELAYED_FOR_DATABASE,
 )
-from proxy.registrar.binding import decode
+from proxy.registrar.binding import decode_bindings
 from proxy.registrar.record import binding_count
 from proxy.registrar.save import RegisterResult
 from proxy.shm.changes import TableChangeRing
@@ -172,7 +172,7 @@ def _newest_binding_version(
         return 0
     versions = [
         binding.replication_version
-        for binding in decode(record)
+        for binding in decode_bindings(record)
         if binding.call_id == request.message.call_id
     ]
     return max(versions, default=0)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import DATABASE_WAIT_TIMEOUTS
 from proxy.registrar.commit import commit_location_record
@@ -25,7 +25,7 @@ from proxy.storage.queries import FieldValues, QueryKind
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
-StorageRequestSender = Callable[[int, FieldValues, PendingResult], None]
+StorageRequestSender = Callable[[int, FieldValues, AsyncOperation], None]
 # a suspended policy may still look the record up this much later
 _LOCATION_RECORD_CACHE_TTL_S = 5.0
 
@@ -37,7 +37,7 @@ class _PendingRegisterSave:
         self.location_client = location_client
         self.request = request
 
-    def resume(self, pending: PendingResult) -> None:
+    def resume(self, pending: AsyncOperation) -> None:
         """Respond to the REGISTER once the storage process has saved its bindings.
 
         That process also builds the response. If it failed or timed out, the response is 503.
@@ -65,7 +65,7 @@ class _PendingLocationFetch:
         self.policy = policy
         self.aor_key = aor_key
 
-    def resume(self, pending: PendingResult) -> None:
+    def resume(self, pending: AsyncOperation) -> None:
         """Handle the result of the database query for the Request-URI's bindings.
 
         Cache the bindings and start the policy, or reply 503 if the query failed.
@@ -115,7 +115,7 @@ class SqlOnlyLocationClient(Feature):
         if not request.ensure_transaction():
             return
         request.is_response_deferred = True
-        pending = PendingResult()
+        pending = AsyncOperation()
         pending.waiter = _PendingRegisterSave(self, request)
         message, source = request.message, request.source
         listener = self.worker.server_identity.listeners[request.listener].hostport_with_uri_params
@@ -141,7 +141,7 @@ class SqlOnlyLocationClient(Feature):
             return False
         if not request.ensure_transaction():
             return True  # already rejected
-        pending = PendingResult()
+        pending = AsyncOperation()
         pending.waiter = _PendingLocationFetch(self, request, policy, key)
         self.storage_request_sender(int(QueryKind.LOOK_UP_BINDINGS), [key], pending)
         return True

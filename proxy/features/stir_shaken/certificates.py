@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.stir_shaken.verdict import (
@@ -65,7 +65,7 @@ class SignerCertificateCache:
 
     def __init__(
         self,
-        start_lookup: Callable[[str], PendingResult],
+        start_lookup: Callable[[str], AsyncOperation],
         load_key: Callable[[bytes], SignatureVerifier],
         trust_id: str,
     ) -> None:
@@ -90,7 +90,7 @@ class SignerCertificateCache:
         A separate process, `lookups`, downloads and validates it, so that the worker does not
         block. Raise VerificationError if that fails.
         """
-        request.count_policy_operation()
+        request.count_async_operation()
         response: HttpResult = await self._http_lookup_function(CERTIFICATE_LOOKUP_URL_PREFIX + url)
         if response.failure:
             detail = f"the certificate cannot be fetched: {response.failure}"

@@ -9,7 +9,7 @@ from typing import Any, Final
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.features.stir_shaken.numbers import calling_number
 from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID_PATTERN
 from proxy.features.stir_shaken.signing import AuthenticationService
@@ -54,7 +54,7 @@ def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool
     feature = request.worker.features.get(StirShaken)
     if feature is None or feature.signer is None:
         raise RuntimeError("attest() needs [stir] key and certificate_url")
-    if not request.relay_state.is_invite or request.in_dialog:
+    if not request.forwarding.is_invite or request.in_dialog:
         return False
     call = feature.get_or_create_call_state(request)
     call.attestation_level, call.requested_origid = level, origid or ""
@@ -72,12 +72,12 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
     feature = request.worker.features.get(StirShaken)
     if feature is None or feature.verifier is None:
         raise RuntimeError("verify_caller() needs [stir] authorities")
-    relay = request.relay_state
-    if not relay.is_invite or request.in_dialog:
+    forwarding = request.forwarding
+    if not forwarding.is_invite or request.in_dialog:
         return UNSIGNED_VERDICT
-    caller = calling_number(relay)
+    caller = calling_number(forwarding)
     verdict = await feature.verifier.verify(request, caller)
-    set_verstat(relay, caller, verdict.verstat)
+    set_verstat(forwarding, caller, verdict.verstat)
     call = feature.get_or_create_call_state(request)
     if call.verification_result is None:  # the policy runs again for each redirect
         failure = (
@@ -99,7 +99,9 @@ class StirShakenCallState(TimerOwner):
     """
 
     def __init__(
-        self, request: ProxyRequest, call_states_by_invite: dict[Relay, StirShakenCallState]
+        self,
+        request: ProxyRequest,
+        call_states_by_invite: dict[ForwardingState, StirShakenCallState],
     ) -> None:
         self.request = request
         self.call_states_by_invite = call_states_by_invite
@@ -121,7 +123,7 @@ class StirShakenCallState(TimerOwner):
         fork = request.fork
         is_finished = request.final_status or request.dropped or (fork and fork.final_status)
         if is_finished or timer >= _MAX_POLLS_FOR_FINAL_RESPONSE:
-            del self.call_states_by_invite[request.relay_state]
+            del self.call_states_by_invite[request.forwarding]
         else:
             request.worker.transaction_layer.timers.start(
                 now, _CALL_STATE_CLEANUP_INTERVAL_S, self, timer + 1
@@ -133,14 +135,14 @@ class StirShakenCallState(TimerOwner):
         Return True if the request now has a `shaken` PASSporT.
         """
         request, verdict = self.request, self.verification_result
-        lines = request.relay_state.header_changes().lines_to_insert
+        lines = request.forwarding.header_changes().lines_to_insert
         if self.added_header_lines:
             lines[:] = [line for line in lines if line not in self.added_header_lines]
         old_lines = list(lines)
         may_divert = verdict is None or verdict.ok
         signature = signer.sign(request, self.attestation_level, self.requested_origid, may_divert)
         # Earlier lines stay listed, because a failed redirect restores the earlier changes.
-        lines = request.relay_state.header_changes().lines_to_insert
+        lines = request.forwarding.header_changes().lines_to_insert
         self.added_header_lines += [line for line in lines if line not in old_lines]
         self.signed_origid, self.signed_at_unix_s = signature.origid, request.worker.wall
         self.signed_uri_and_headers = self._current_uri_and_headers()
@@ -156,12 +158,12 @@ class StirShakenCallState(TimerOwner):
             return False
         # A policy may remove our Identity header on purpose, for a carrier that rejects it.
         own_identities = [line for line in self.added_header_lines if line.startswith(b"Identity:")]
-        lines = self.request.relay_state.header_changes().lines_to_insert
+        lines = self.request.forwarding.header_changes().lines_to_insert
         return not own_identities or any(line in lines for line in own_identities)
 
     def update_cdr(self) -> None:
         """Store the attestation, origid and verstat in the call's dialog, if it has one yet."""
-        dialog, verdict = self.request.relay_state.dialog, self.verification_result
+        dialog, verdict = self.request.forwarding.dialog, self.verification_result
         if dialog is None:
             return
         level, origid = ("", "") if verdict is None else (verdict.attest, verdict.origid)
@@ -177,9 +179,9 @@ class StirShakenCallState(TimerOwner):
             dialog.update_extensions(lambda record: fields)
 
     def _current_uri_and_headers(self) -> object:
-        relay = self.request.relay_state
-        changes = relay.header_changes()
-        return relay.request_uri, changes.line_edits, tuple(changes.lines_to_insert)
+        forwarding = self.request.forwarding
+        changes = forwarding.header_changes()
+        return forwarding.request_uri, changes.line_edits, tuple(changes.lines_to_insert)
 
 
 class StirShaken(Feature):
@@ -191,7 +193,7 @@ class StirShaken(Feature):
     def __init__(self) -> None:
         self.signer: AuthenticationService | None = None
         self.verifier: VerificationService | None = None
-        self.call_states_by_invite: dict[Relay, StirShakenCallState] = {}
+        self.call_states_by_invite: dict[ForwardingState, StirShakenCallState] = {}
 
     def attach_hooks(self, features: FeatureRegistry) -> None:
         """Register this feature's routing hooks, and move it to the front of
@@ -205,9 +207,9 @@ class StirShaken(Feature):
 
     def get_or_create_call_state(self, request: ProxyRequest) -> StirShakenCallState:
         """Return the STIR/SHAKEN state of an INVITE, creating it on first use."""
-        call = self.call_states_by_invite.get(request.relay_state)
+        call = self.call_states_by_invite.get(request.forwarding)
         if call is None:
-            call = self.call_states_by_invite[request.relay_state] = StirShakenCallState(
+            call = self.call_states_by_invite[request.forwarding] = StirShakenCallState(
                 request, self.call_states_by_invite
             )
             worker = request.worker
@@ -220,7 +222,7 @@ class StirShaken(Feature):
         """Sign the request again before it is forwarded, if it has changed or its signature is
         old.
         """
-        call = self.call_states_by_invite.get(request.relay_state)
+        call = self.call_states_by_invite.get(request.forwarding)
         if call is None:
             return
         if self.signer is not None and call.needs_new_signature():
@@ -228,13 +230,13 @@ class StirShaken(Feature):
         else:
             call.update_cdr()
 
-    def create_fork(self, relay: Relay) -> None:
+    def create_fork(self, forwarding: ForwardingState) -> None:
         """Store the STIR/SHAKEN CDR fields in the call's dialog record.
 
         Despite its name, this method creates no fork. It uses the `create_fork` routing hook only
         because that runs when the INVITE is first forwarded. Automatic dialog tracking does not
         create the record before then.
         """
-        call = self.call_states_by_invite.get(relay)
+        call = self.call_states_by_invite.get(forwarding)
         if call is not None:
             call.update_cdr()

@@ -6,7 +6,7 @@ import re
 from typing import Final
 from urllib.parse import unquote
 
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.errors import BadMessage
 from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY, TO
 from proxy.sip.headers import parse_name_addr, split_commas
@@ -67,43 +67,47 @@ def _split_addresses(lines: list[bytes]) -> list[bytes]:
     return values
 
 
-def asserted_identities(relay: Relay) -> list[bytes]:
+def asserted_identities(forwarding: ForwardingState) -> list[bytes]:
     """Return the P-Asserted-Identity values after the policy's changes."""
-    changes = relay.pending_header_changes
+    changes = forwarding.pending_header_changes
     if changes is None or not (changes.lines_to_insert or changes.line_edits):
-        lines = relay.message.headers(P_ASSERTED_IDENTITY)
+        lines = forwarding.message.headers(P_ASSERTED_IDENTITY)
     else:
         lines = changes.values_after_changes(ASSERTED_IDENTITY_HEADER_NAME)
     return _split_addresses(lines) if lines else lines
 
 
-def calling_number(relay: Relay) -> str:
+def calling_number(forwarding: ForwardingState) -> str:
     """Return the number in P-Asserted-Identity, else in From, after the policy's changes."""
-    for value in asserted_identities(relay):
+    for value in asserted_identities(forwarding):
         if number := number_in_name_addr(value):
             return number
     new_value = (
         b""
-        if relay.pending_header_changes is None
-        else relay.pending_header_changes.changed_value(FROM)
+        if forwarding.pending_header_changes is None
+        else forwarding.pending_header_changes.changed_value(FROM)
     )
-    return number_in_name_addr(new_value) if new_value else number_in_uri(relay.message.from_uri)
+    return (
+        number_in_name_addr(new_value) if new_value else number_in_uri(forwarding.message.from_uri)
+    )
 
 
-def received_calling_number(relay: Relay) -> str:
+def received_calling_number(forwarding: ForwardingState) -> str:
     """Return the number in P-Asserted-Identity, else in From, as the request was received."""
-    for value in _split_addresses(relay.message.headers(P_ASSERTED_IDENTITY)):
+    for value in _split_addresses(forwarding.message.headers(P_ASSERTED_IDENTITY)):
         if number := number_in_name_addr(value):
             return number
-    return number_in_uri(relay.message.from_uri)
+    return number_in_uri(forwarding.message.from_uri)
 
 
-def called_number(relay: Relay) -> str:
+def called_number(forwarding: ForwardingState) -> str:
     """Return the number in To, else in the Request-URI, after the policy's changes."""
     new_value = (
         b""
-        if relay.pending_header_changes is None
-        else relay.pending_header_changes.changed_value(TO)
+        if forwarding.pending_header_changes is None
+        else forwarding.pending_header_changes.changed_value(TO)
     )
-    number = number_in_name_addr(new_value) if new_value else number_in_uri(relay.message.to_uri)
-    return number or number_in_uri(relay.request_uri)
+    number = (
+        number_in_name_addr(new_value) if new_value else number_in_uri(forwarding.message.to_uri)
+    )
+    return number or number_in_uri(forwarding.request_uri)

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.features.stir_shaken.numbers import (
     called_number,
     calling_number,
@@ -56,85 +56,96 @@ class AuthenticationService:
 
         `may_divert` is False if the received PASSporTs have failed verification.
         """
-        relay = request.relay_state
-        caller = calling_number(relay)
-        passports = _passports_of(relay)
+        forwarding = request.forwarding
+        caller = calling_number(forwarding)
+        passports = _passports_of(forwarding)
         original = next((passport for passport in passports if passport.ppt == PPT_SHAKEN), None)
         if original is not None:
             if original.orig == caller:
                 if may_divert:
-                    self._add_div_passport_to_signed_call(relay, original, passports)
+                    self._add_div_passport_to_signed_call(forwarding, original, passports)
                 return SigningResult(True)
-            if not caller or caller == received_calling_number(relay):
+            if not caller or caller == received_calling_number(forwarding):
                 return SigningResult(True)
             # The policy has replaced the calling number, so the call is signed as a new one.
-            relay.header_changes().remove(b"Identity")
-        callee = called_number(relay)
+            forwarding.header_changes().remove(b"Identity")
+        callee = called_number(forwarding)
         if not caller or not callee:
             return SigningResult(False)
-        origid = origid or self._origid_of(relay)
-        self._add_passport(relay, PPT_SHAKEN, caller, callee, {"attest": level, "origid": origid})
+        origid = origid or self._origid_of(forwarding)
+        self._add_passport(
+            forwarding, PPT_SHAKEN, caller, callee, {"attest": level, "origid": origid}
+        )
         # After a 3xx, To still has the number of the forwarding user.
         if request.forwarded_by is not None and request.aors_tried_in_redirects is not None:
-            self._add_diversion(relay, caller, callee)
+            self._add_diversion(forwarding, caller, callee)
         return SigningResult(True, origid)
 
     def _add_div_passport_to_signed_call(
-        self, relay: Relay, original: Passport, passports: list[Passport]
+        self, forwarding: ForwardingState, original: Passport, passports: list[Passport]
     ) -> None:
         """Add a `div` PASSporT to an already signed call that is forwarded to another number.
 
         Nothing is added if one of the received PASSporTs is too old.
         """
-        now = relay.worker.wall
+        now = forwarding.worker.wall
         if any(abs(now - passport.iat) > self._max_passport_age_s for passport in passports):
             return
         diversions = [passport for passport in passports if passport.ppt == PPT_DIV]
         destinations, _ = follow_diversions(original, diversions)
-        if not diversions and number_in_uri(relay.request_uri) in destinations:
+        if not diversions and number_in_uri(forwarding.request_uri) in destinations:
             return
-        dialled = number_in_uri(relay.message.request_uri)
+        dialled = number_in_uri(forwarding.message.request_uri)
         diverted_number = dialled if dialled in destinations else destinations[-1]
-        self._add_diversion(relay, original.orig, diverted_number)
+        self._add_diversion(forwarding, original.orig, diverted_number)
 
-    def _add_diversion(self, relay: Relay, caller: str, diverted_number: str) -> None:
+    def _add_diversion(
+        self, forwarding: ForwardingState, caller: str, diverted_number: str
+    ) -> None:
         """Add a `div` PASSporT (RFC 8946) for a call that is forwarded from `diverted_number` to
         the number in the Request-URI.
 
         Nothing is added if the Request-URI has the same number or none.
         """
-        target = number_in_uri(relay.request_uri)
+        target = number_in_uri(forwarding.request_uri)
         if target and target != diverted_number:
-            self._add_passport(relay, PPT_DIV, caller, target, {"div": {"tn": diverted_number}})
+            self._add_passport(
+                forwarding, PPT_DIV, caller, target, {"div": {"tn": diverted_number}}
+            )
 
     def _add_passport(
-        self, relay: Relay, ppt: str, caller: str, callee: str, claims: dict[str, object]
+        self,
+        forwarding: ForwardingState,
+        ppt: str,
+        caller: str,
+        callee: str,
+        claims: dict[str, object],
     ) -> None:
         """Add an Identity header whose PASSporT has `claims` plus `orig`, `dest` and `iat`. Add a
         Date header too if the request has none.
         """
-        worker, changes = relay.worker, relay.header_changes()
+        worker, changes = forwarding.worker, forwarding.header_changes()
         claims.update(dest={"tn": [callee]}, iat=worker.wall, orig={"tn": caller})
-        may_have_date = changes.lines_to_insert or relay.message.has(DATE)
+        may_have_date = changes.lines_to_insert or forwarding.message.has(DATE)
         if not (may_have_date and changes.values_after_changes(b"Date")):
             changes.add(b"Date", _sip_date(worker.wall))
         changes.add(b"Identity", self._passport_encoder.encode(ppt, claims))
         worker.counters.add(STIR_SIGNED if ppt == PPT_SHAKEN else STIR_DIV_PASSPORTS_CREATED, 1)
 
-    def _origid_of(self, relay: Relay) -> str:
+    def _origid_of(self, forwarding: ForwardingState) -> str:
         """Return a version 4 UUID for a call; every worker and node computes the same one."""
-        call = relay.message.call_id + b" " + relay.message.from_tag
+        call = forwarding.message.call_id + b" " + forwarding.message.from_tag
         text = blake2b(call, key=self._origid_hash_key, digest_size=16).hexdigest()
         variant = "89ab"[int(text[16], 16) & 3]
         return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{variant}{text[17:20]}-{text[20:]}"
 
 
-def _passports_of(relay: Relay) -> list[Passport]:
+def _passports_of(forwarding: ForwardingState) -> list[Passport]:
     """Return the PASSporTs in a request's Identity headers, taking into account the headers that
     the policy has added or removed. Malformed ones are skipped.
     """
-    changes = relay.header_changes()
-    if not changes.lines_to_insert and not relay.message.has(IDENTITY):
+    changes = forwarding.header_changes()
+    if not changes.lines_to_insert and not forwarding.message.has(IDENTITY):
         return []
     return parse_identity_headers(changes.values_after_changes(b"Identity"))[0]
 

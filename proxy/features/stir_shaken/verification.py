@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.features.stir_shaken.certificates import SignerCertificate, SignerCertificateCache
 from proxy.features.stir_shaken.numbers import called_number, number_in_uri
 from proxy.features.stir_shaken.passport import (
@@ -72,7 +72,7 @@ class VerificationService:
         if unlinked:
             detail = "a div PASSporT forwards a number that was not called"
             raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, detail)
-        if not _is_called_number_in(request.relay_state, destinations):
+        if not _is_called_number_in(request.forwarding, destinations):
             raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, "dest is not the called number")
         credential = await self._check_signature(request, original)
         for passport in diversions:
@@ -116,10 +116,10 @@ def follow_diversions(
     return destinations, unlinked
 
 
-def _is_called_number_in(relay: Relay, numbers: list[str]) -> bool:
+def _is_called_number_in(forwarding: ForwardingState, numbers: list[str]) -> bool:
     """Return True if the request's called number is in `numbers`, either as received or as changed
     by the policy.
     """
-    message = relay.message
+    message = forwarding.message
     received = number_in_uri(message.to_uri) or number_in_uri(message.request_uri)
-    return received in numbers or called_number(relay) in numbers
+    return received in numbers or called_number(forwarding) in numbers

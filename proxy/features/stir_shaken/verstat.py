@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.features.stir_shaken.numbers import (
     ASSERTED_IDENTITY_HEADER_NAME,
     asserted_identities,
@@ -38,14 +38,14 @@ _VERSTAT_PARAM_PATTERN: Final = re.compile(
 )
 
 
-def set_verstat(relay: Relay, number: str, verstat: str) -> None:
+def set_verstat(forwarding: ForwardingState, number: str, verstat: str) -> None:
     """Replace all received `verstat` parameters in a request with this server's result.
 
     `verstat` is added to each P-Asserted-Identity URI that has the calling `number`. If there is no
     such URI, it is added to From. An asserted identity with another number gets no `verstat`,
     because the result does not apply to that number.
     """
-    changes, message = relay.header_changes(), relay.message
+    changes, message = forwarding.header_changes(), forwarding.message
     current = changes.changed_value(FROM) or message.value(message.first_header_index(FROM))
     sender = current
     if changes.lines_to_insert or changes.line_edits or _may_contain_verstat(message.data):
@@ -55,7 +55,7 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
             cleaned = [_without_verstat(line) for line in lines]
             if cleaned != lines:
                 _replace_header(changes, name, cleaned)
-    identities = asserted_identities(relay)
+    identities = asserted_identities(forwarding)
     marked = [
         _with_verstat(identity, verstat)
         if number and number_in_name_addr(identity) == number
@@ -67,7 +67,7 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
     else:
         sender = _with_verstat(sender, verstat)
     if sender != current:
-        relay.rewrite_dialog_header(FROM, sender)
+        forwarding.rewrite_dialog_header(FROM, sender)
 
 
 def _without_verstat(value: bytes) -> bytes:

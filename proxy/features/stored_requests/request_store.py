@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.hooks import Feature
 from proxy.errors import ShmError
-from proxy.registrar.binding import Binding, decode
+from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings
 from proxy.registrar.record import binding_count
@@ -33,7 +33,7 @@ from proxy.transaction.timers import TimerOwner
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.core.fork import Fork
-    from proxy.core.relay import Relay
+    from proxy.core.relay import ForwardingState
 
 _DUMMY_CONTACT_FOR_STORED_REQUESTS: Final = b"waiting"  # dummy contact of every row
 ROWS_PER_SCAN_BATCH: Final = 500  # rows per scan step
@@ -78,7 +78,7 @@ def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
     """
     if payload is None or binding_count(payload) < 1:
         return None
-    binding = decode(payload)[0]
+    binding = decode_bindings(payload)[0]
     extensions = binding.extension_fields
     message = extensions.get(b"data", extensions.get(b"response"))
     if message is None:
@@ -109,14 +109,14 @@ class RequestStore(Feature):
         self.shared_request_table = shared_request_table
         self.worker_pid = worker_pid
 
-    def on_invite_still_ringing(self, relay: Relay, deadline: int) -> bytes:
+    def on_invite_still_ringing(self, forwarding: ForwardingState, deadline: int) -> bytes:
         """Store a ringing INVITE until `deadline`, so that another worker can run its policy again
         after a crash (rule R22 in ARCHITECTURE.md).
 
         Return the key under which it is stored, or empty bytes if it could not be stored.
         """
-        key = stored_request_key(relay.message)
-        return key if self.store(key, relay, deadline) else b""
+        key = stored_request_key(forwarding.message)
+        return key if self.store(key, forwarding, deadline) else b""
 
     def on_ringing_ended(self, key: bytes) -> None:
         """Remove a stored INVITE once the policy is no longer waiting for its branches."""
@@ -165,12 +165,12 @@ class RequestStore(Feature):
         row = _decode_stored_request(self.shared_request_table.read_with_commit_stamp(key)[0])
         return row.expires_at if row is not None else 0
 
-    def store(self, key: bytes, relay: Relay, expires_at: int) -> bool:
+    def store(self, key: bytes, forwarding: ForwardingState, expires_at: int) -> bool:
         """Store a request until the wall-clock second `expires_at`; return False if that fails."""
-        origin, source = self.worker.registrar.rules.node, relay.source
-        data = relay.message.data
+        origin, source = self.worker.registrar.rules.node, forwarding.source
+        data = forwarding.message.data
         row = StoredRequest(
-            expires_at, origin, self.worker_pid, relay.listener, source.sockaddr, data
+            expires_at, origin, self.worker_pid, forwarding.listener, source.sockaddr, data
         )
         return self._write(key, row.to_binding())
 

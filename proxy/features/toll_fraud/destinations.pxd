@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.record cimport read_dialog_string, read_leg_string
 from proxy.features.toll_fraud.protected cimport ProtectedAddresses, canonical_address_host
@@ -18,17 +18,17 @@ cdef int TARGET_FROM_SIGNED_ROUTE_FLAG
 cdef int TARGET_FROM_3XX_OR_REFER_FLAG
 cdef int TARGET_FROM_UNSIGNED_ROUTE_FLAG
 
-cpdef bint is_destination_allowed(Relay relay, Target target, Address address) except -1
+cpdef bint is_destination_allowed(ForwardingState forwarding, Target target, Address address) except -1
 @cython.locals(protected=ProtectedAddresses)
 cpdef bint is_toll_fraud_protected_address(WorkerContext worker, Address address) except -1
 @cython.locals(dialog=Dialog, method=str, payload=bytes, leg=Py_ssize_t, seen_at=bytes,
                source=bytes, is_verified=bint, is_party=bint)
-cdef bint _is_address_allowed_for_dialog(Relay relay, Target target, Address address) except -1
+cdef bint _is_address_allowed_for_dialog(ForwardingState forwarding, Target target, Address address) except -1
 cdef bint _reinvite_dials_new_number(Dialog dialog, bytes request_uri) except -1
 @cython.locals(message=Message)
-cdef bint _route_proves_recipient_is_trusted(Relay relay) except -1
+cdef bint _route_proves_recipient_is_trusted(ForwardingState forwarding) except -1
 cdef bint _is_address_allowed_for_party(
     WorkerContext worker, bytes party_address, Address address, str method) except -1
 @cython.locals(message=Message, tokens=bytes)
-cpdef bytes trusted_party_route_params(Relay relay, bint caller, bint callee)
-cdef bytes _signed_trusted_host_route_param(Relay relay, bytes name, bytes caller_tag)
+cpdef bytes trusted_party_route_params(ForwardingState forwarding, bint caller, bint callee)
+cdef bytes _signed_trusted_host_route_param(ForwardingState forwarding, bytes name, bytes caller_tag)

@@ -20,7 +20,7 @@ import cython
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import address_if_ip_literal
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.signing.flow_token import callee_contact_token
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
@@ -70,14 +70,14 @@ _TRUSTED_CALLEE_ROUTE_PARAM: Final = b";callee-trusted="
 _DIALLED_NUMBER_PATTERN: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 
 
-def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bool:
+def is_destination_allowed(forwarding: ForwardingState, target: Target, address: Address) -> bool:
     """Return True if toll fraud protection allows the request to be sent to `address`.
 
     If not, the denial is logged and counted, and `target` is marked as denied.
     """
-    worker = relay.worker
+    worker = forwarding.worker
     if not is_toll_fraud_protected_address(worker, address) and not _uri_has_gateway_host_name(
-        worker, relay.next_hop(target).raw
+        worker, forwarding.next_hop(target).raw
     ):
         return True
     if target.uri_source_flags == TARGET_FROM_REGISTRATION_FLAG:
@@ -87,12 +87,14 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
         )
     elif target.uri_source_flags == TARGET_FROM_SIGNED_ROUTE_FLAG:
         is_allowed, origin = (
-            _is_address_allowed_for_dialog(relay, target, address),
+            _is_address_allowed_for_dialog(forwarding, target, address),
             "in-dialog target",
         )
     elif target.uri_source_flags == TARGET_FROM_UNSIGNED_ROUTE_FLAG:
-        is_known = bool(relay.authenticated_caller) or is_trusted_source(worker, relay.source)
-        is_allowed = is_known or relay.message.method not in _CHARGEABLE_METHODS
+        is_known = bool(forwarding.authenticated_caller) or is_trusted_source(
+            worker, forwarding.source
+        )
+        is_allowed = is_known or forwarding.message.method not in _CHARGEABLE_METHODS
         origin = "in-dialog target"
     else:
         is_allowed, origin = False, "redirect or transfer target"
@@ -101,7 +103,7 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
         worker.counters.add(REQUESTS_TO_FORBIDDEN_TARGETS, 1)
         detail = b"%b %b leads to %b" % (origin.encode(), target.uri, address.hostport)
         log_denied_request(
-            relay, REJECTED_FORBIDDEN_TARGET, denial_status(target), detail, target.aor
+            forwarding, REJECTED_FORBIDDEN_TARGET, denial_status(target), detail, target.aor
         )
     return is_allowed
 
@@ -151,14 +153,14 @@ def address_in_uri(uri: bytes) -> Address | None:
     return address_if_ip_literal(parsed.maddr or parsed.host, parsed.port or SIP_PORT)
 
 
-def mark_target_as_redirected(relay: Relay, target: Target) -> None:
+def mark_target_as_redirected(forwarding: ForwardingState, target: Target) -> None:
     """Record in `target.provenance` that the target's URI came from a 3xx Contact or a Refer-To.
     Toll fraud protection then denies the target if it leads to a gateway or another trusted host.
 
     A target whose host the policy has replaced is not marked.
     """
     if not target.uri_source_flags and canonical_uri_host(target.uri) == canonical_uri_host(
-        relay.uri_from_3xx_or_refer
+        forwarding.uri_from_3xx_or_refer
     ):
         target.uri_source_flags = TARGET_FROM_3XX_OR_REFER_FLAG
 
@@ -263,13 +265,15 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
 # -- dialogs ---------------------------------------------------------------------------------------
 
 
-def _is_address_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bool:
+def _is_address_allowed_for_dialog(
+    forwarding: ForwardingState, target: Target, address: Address
+) -> bool:
     """Return True if toll fraud protection lets an in-dialog request go to `address`.
 
     That address is a gateway or another trusted host. The request's recipient must be known to be
     there.
     """
-    dialog, method = relay.dialog, relay.message.method
+    dialog, method = forwarding.dialog, forwarding.message.method
     if dialog is not None and dialog.callee_leg_offset >= 0:
         payload, leg = dialog.encoded_record, dialog.callee_leg_offset
         # OpenSIPS records no source
@@ -281,28 +285,30 @@ def _is_address_allowed_for_dialog(relay: Relay, target: Target, address: Addres
             is_verified = True
         if is_verified or seen_at:
             is_party = is_verified or _is_address_allowed_for_party(
-                relay.worker, seen_at, address, method
+                forwarding.worker, seen_at, address, method
             )
             # on the second pass of a spiral, the Route parameters prove the party
-            if not is_party and not _route_proves_recipient_is_trusted(relay):
+            if not is_party and not _route_proves_recipient_is_trusted(forwarding):
                 return False
             return method != "INVITE" or not _reinvite_dials_new_number(dialog, target.uri)
     if method not in _CHARGEABLE_METHODS:
         return True
     if (
-        relay.get_remaining_routes()
+        forwarding.get_remaining_routes()
         and canonical_address_host(address)
-        in relay.worker.features[ProtectedAddresses].cluster_hosts
+        in forwarding.worker.features[ProtectedAddresses].cluster_hosts
     ):
         return True  # that node checks the next hop
-    if is_dialog_record_missing(relay):
+    if is_dialog_record_missing(forwarding):
         return method != "REFER" and not _dials_number_not_signed_in_route(
-            relay, target.uri, address
+            forwarding, target.uri, address
         )
-    return _route_proves_recipient_is_trusted(relay)
+    return _route_proves_recipient_is_trusted(forwarding)
 
 
-def _dials_number_not_signed_in_route(relay: Relay, request_uri: bytes, address: Address) -> bool:
+def _dials_number_not_signed_in_route(
+    forwarding: ForwardingState, request_uri: bytes, address: Address
+) -> bool:
     """Return True if the Request-URI of an in-dialog request contains a phone number that the
     sender may have made up.
 
@@ -312,9 +318,9 @@ def _dials_number_not_signed_in_route(relay: Relay, request_uri: bytes, address:
     if not _dials_new_number(request_uri, b"", b""):
         return False
     token = callee_contact_token(
-        relay.worker.branch_and_route_signer, relay.message, request_uri, address.host
+        forwarding.worker.branch_and_route_signer, forwarding.message, request_uri, address.host
     )
-    return not (relay.is_sent_by_caller and contains_text(relay.flow_tokens, token))
+    return not (forwarding.is_sent_by_caller and contains_text(forwarding.flow_tokens, token))
 
 
 def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
@@ -327,39 +333,40 @@ def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
     return _dials_new_number(request_uri, contact, dialog.extension(b"number"))
 
 
-def _route_proves_recipient_is_trusted(relay: Relay) -> bool:
+def _route_proves_recipient_is_trusted(forwarding: ForwardingState) -> bool:
     """Return True if an in-dialog request's Route proves that its recipient is a trusted host.
 
     Gateways count as trusted hosts. The proof is a signed parameter that this server put into its
     Record-Route.
     """
     param_prefix = (
-        _TRUSTED_CALLEE_ROUTE_PARAM if relay.is_sent_by_caller else _TRUSTED_CALLER_ROUTE_PARAM
+        _TRUSTED_CALLEE_ROUTE_PARAM if forwarding.is_sent_by_caller else _TRUSTED_CALLER_ROUTE_PARAM
     )
-    message = relay.message
-    caller_tag = message.from_tag if relay.is_sent_by_caller else message.to_tag
+    message = forwarding.message
+    caller_tag = message.from_tag if forwarding.is_sent_by_caller else message.to_tag
     return contains_text(
-        relay.flow_tokens, _signed_trusted_host_route_param(relay, param_prefix, caller_tag)
+        forwarding.flow_tokens,
+        _signed_trusted_host_route_param(forwarding, param_prefix, caller_tag),
     )
 
 
-def is_dialog_record_missing(relay: Relay) -> bool:
+def is_dialog_record_missing(forwarding: ForwardingState) -> bool:
     """Return True if an in-dialog request carries a dialog ID, and so should have a dialog record.
 
     This function does not look the record up. If there is none, the call has ended, the request has
     an invented tag, or the record was lost in a failover.
     """
-    return relay.dialog_id not in (b"", PLACEHOLDER_DIALOG_ID)
+    return forwarding.dialog_id not in (b"", PLACEHOLDER_DIALOG_ID)
 
 
-def dials_number_at_trusted_host(relay: Relay, target: Target) -> bool:
+def dials_number_at_trusted_host(forwarding: ForwardingState, target: Target) -> bool:
     """Return True if a request would dial a phone number at a gateway or another trusted host."""
-    worker, hop = relay.worker, relay.next_hop(target).raw
+    worker, hop = forwarding.worker, forwarding.next_hop(target).raw
     address = address_in_uri(hop)
     if address is None:
         return _uri_has_gateway_host_name(worker, hop) and _dials_new_number(target.uri, b"", b"")
     return is_toll_fraud_protected_address(worker, address) and _dials_number_not_signed_in_route(
-        relay, target.uri, address
+        forwarding, target.uri, address
     )
 
 
@@ -422,38 +429,42 @@ def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool
     return not contact or user != parse_uri(contact).user
 
 
-def trusted_party_route_params(relay: Relay, caller: bool, callee: bool) -> bytes:
+def trusted_party_route_params(forwarding: ForwardingState, caller: bool, callee: bool) -> bytes:
     """Return the signed Record-Route parameters that mark a call's parties as trusted hosts.
 
     The flags `caller` and `callee` are True if that party is at a gateway or another trusted
     address. Without dialog tracking, the parameters are what permits later in-dialog requests to be
     sent to that address.
     """
-    message = relay.message
+    message = forwarding.message
     if message.to_tag:
         return b""
     tokens = (
-        _signed_trusted_host_route_param(relay, _TRUSTED_CALLER_ROUTE_PARAM, message.from_tag)
+        _signed_trusted_host_route_param(forwarding, _TRUSTED_CALLER_ROUTE_PARAM, message.from_tag)
         if caller
         else b""
     )
     return (
         tokens
-        + _signed_trusted_host_route_param(relay, _TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag)
+        + _signed_trusted_host_route_param(
+            forwarding, _TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag
+        )
         if callee
         else tokens
     )
 
 
-def _signed_trusted_host_route_param(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
+def _signed_trusted_host_route_param(
+    forwarding: ForwardingState, name: bytes, caller_tag: bytes
+) -> bytes:
     """Return the signed Record-Route parameter which says that a party of the call is a gateway or
     another trusted host.
 
     `name` is the start of the parameter, and says whether it refers to the caller or to the callee.
     The signature ties it to this call.
     """
-    return name + relay.worker.branch_and_route_signer.route_cookie(
-        relay.message.call_id, caller_tag, name + relay.dialog_id
+    return name + forwarding.worker.branch_and_route_signer.route_cookie(
+        forwarding.message.call_id, caller_tag, name + forwarding.dialog_id
     )
 
 

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.hooks cimport Feature
 from proxy.core.local_names cimport ServerIdentity
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.core.request cimport ServerRequest
 from proxy.features.toll_fraud.destinations cimport (
     is_destination_allowed, trusted_party_route_params,
@@ -14,13 +14,13 @@ from proxy.sip.message cimport Message
 cdef class TollFraudGuard(Feature):
     cdef ProtectedAddresses protected_addresses
     cdef object messages_awaiting_replication
-    cpdef object on_in_dialog_request(self, Relay relay, object policy)
+    cpdef object on_in_dialog_request(self, ForwardingState forwarding, object policy)
     @cython.locals(received=ServerRequest)
     cpdef before_relay(self, object request, list targets)
-    cpdef on_relay_to_default_target(self, Relay relay, Target target, bint has_own_route)
+    cpdef on_relay_to_default_target(self, ForwardingState forwarding, Target target, bint has_own_route)
     @cython.locals(protected=ProtectedAddresses, identity=ServerIdentity, is_suspect=bint,
                    to_protected=bint, from_trusted=bint)
     cpdef int check_destination(
-        self, Relay relay, Target target, Address address, bint is_from_dns) except -1
+        self, ForwardingState forwarding, Target target, Address address, bint is_from_dns) except -1
 
 cdef bint _is_refer(Message request) except -1

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from proxy.core.hooks import Feature, PolicyHandler
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.request import ServerRequest
 from proxy.dialog.record_wait import MessagesAwaitingDialogReplication
 from proxy.features.toll_fraud.destinations import (
@@ -42,16 +42,20 @@ class TollFraudGuard(Feature):
         self.protected_addresses = protected
         self.messages_awaiting_replication = MessagesAwaitingDialogReplication()
 
-    def on_in_dialog_request(self, relay: Relay, policy: PolicyHandler) -> PolicyHandler:
+    def on_in_dialog_request(
+        self, forwarding: ForwardingState, policy: PolicyHandler
+    ) -> PolicyHandler:
         """Return the handler to run for an in-dialog request. For a REFER, it identifies the sender
         before it runs the policy. A re-INVITE or REFER is dropped if its dialog record has not yet
         been replicated from a peer, so that the record can arrive before the sender retransmits the
         request.
         """
-        is_refer = _is_refer(relay.message)
-        lacks_record = (relay.is_invite or is_refer) and must_wait_for_dialog_replication(relay)
+        is_refer = _is_refer(forwarding.message)
+        lacks_record = (forwarding.is_invite or is_refer) and must_wait_for_dialog_replication(
+            forwarding
+        )
         if lacks_record and self.messages_awaiting_replication.must_wait_for_record(
-            relay.message, relay.worker.now
+            forwarding.message, forwarding.worker.now
         ):
             return drop_until_retransmitted
         return partial(identify_refer_sender, policy) if is_refer else policy
@@ -62,39 +66,41 @@ class TollFraudGuard(Feature):
         if _is_refer(received.message) and not received.is_from_peer_node:
             reject_refer_if_unauthorized(request, targets)
 
-    def on_relay_to_default_target(self, relay: Relay, target: Target, has_own_route: bool) -> None:
+    def on_relay_to_default_target(
+        self, forwarding: ForwardingState, target: Target, has_own_route: bool
+    ) -> None:
         """Mark a target for the toll fraud check if a user agent chose its URI.
 
         This hook runs when the policy calls `relay()` without targets. The target is marked if its
         URI came from a 3xx or a REFER. It is also marked for an in-dialog request without a valid
         Route entry of this server (`has_own_route` is False).
         """
-        if relay.uri_from_3xx_or_refer:
-            mark_target_as_redirected(relay, target)
-        elif not has_own_route and len(relay.message.to_tag) > 0:
+        if forwarding.uri_from_3xx_or_refer:
+            mark_target_as_redirected(forwarding, target)
+        elif not has_own_route and len(forwarding.message.to_tag) > 0:
             target.uri_source_flags = TARGET_FROM_UNSIGNED_ROUTE_FLAG
 
     def check_destination(
-        self, relay: Relay, target: Target, address: Address, is_from_dns: bool
+        self, forwarding: ForwardingState, target: Target, address: Address, is_from_dns: bool
     ) -> int:
         """Return 0 if toll fraud protection lets a request go to `address`, and otherwise the
         status with which its branch fails. A denial is logged and counted.
 
         An address from DNS is always examined, because the host name may be that of a gateway.
         """
-        protected, identity = self.protected_addresses, relay.worker.server_identity
+        protected, identity = self.protected_addresses, forwarding.worker.server_identity
         is_suspect = target.uri_source_flags != 0 and (
             is_from_dns or protected.contains(identity, address)
         )
-        if is_suspect and not is_destination_allowed(relay, target, address):
+        if is_suspect and not is_destination_allowed(forwarding, target, address):
             return denial_status(target)
-        if relay.is_invite and relay.adds_record_route and relay.dialog is None:
+        if forwarding.is_invite and forwarding.adds_record_route and forwarding.dialog is None:
             to_protected = protected.contains(identity, address)
-            from_trusted = protected.is_trusted_source(relay.source)
-            relay.extra_route_params = b""
+            from_trusted = protected.is_trusted_source(forwarding.source)
+            forwarding.extra_route_params = b""
             if to_protected or from_trusted:
-                relay.extra_route_params = trusted_party_route_params(
-                    relay, from_trusted, to_protected
+                forwarding.extra_route_params = trusted_party_route_params(
+                    forwarding, from_trusted, to_protected
                 )
         return 0
 

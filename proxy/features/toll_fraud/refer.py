@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.rejection_sources import REJECTED_FORBIDDEN_REFER
 from proxy.features.auth.authentication import Authentication
@@ -39,87 +39,97 @@ async def identify_refer_sender(
 ) -> None:
     """Identify the user who sent an in-dialog REFER, then run the policy.
 
-    The user is stored in `relay.authenticated_caller`. The From and To tags say which party of the
-    dialog is the sender. However, each party knows both tags and could pose as the other. The tags
-    are therefore trusted only if the REFER comes from that party's host. Otherwise the REFER is
-    challenged if its From has a local domain.
+    The user is stored in `forwarding.authenticated_caller`. The From and To tags say which party of
+    the dialog is the sender. However, each party knows both tags and could pose as the other. The
+    tags are therefore trusted only if the REFER comes from that party's host. Otherwise the REFER
+    is challenged if its From has a local domain.
     """
-    relay: Relay = request.relay_state
-    if not is_refer_sender_exempt(relay) and not _is_checked_by_peer_node(relay):
+    forwarding: ForwardingState = request.forwarding
+    if not is_refer_sender_exempt(forwarding) and not _is_checked_by_peer_node(forwarding):
         dialog = request.dialog
         transfer_state = None if dialog is None else read_transfer_state(dialog.encoded_record)
-        parties = _sender_and_recipient_in_dialog(relay)
+        parties = _sender_and_recipient_in_dialog(forwarding)
         # a worker accepted this REFER before it crashed
         if transfer_state is not None and transfer_state.refer_request == request.message.data:
-            relay.authenticated_caller = b"@".join(transfer_state.billed_user.split(b"\0")[::2])
-        elif parties is not None and _is_sent_by_user(relay, parties[0]):
-            relay.authenticated_caller = parties[0].aor
+            forwarding.authenticated_caller = b"@".join(
+                transfer_state.billed_user.split(b"\0")[::2]
+            )
+        elif parties is not None and _is_sent_by_user(forwarding, parties[0]):
+            forwarding.authenticated_caller = parties[0].aor
         elif request.is_from_us and await authenticate(request, must_own_uri=False) is None:
             return
     await policy(request)
 
 
-def _is_sent_by_user(relay: Relay, sender: DialogParty) -> bool:
+def _is_sent_by_user(forwarding: ForwardingState, sender: DialogParty) -> bool:
     """Return True if an in-dialog request really comes from the local user `sender`.
 
     `sender` is the party of the dialog that the request's From and To tags identify as its sender.
     """
     # a callee can copy the caller's tag
-    has_direction = relay.message.from_tag != relay.message.to_tag
+    has_direction = forwarding.message.from_tag != forwarding.message.to_tag
     return (
-        has_direction and bool(sender.aor) and sender.host == canonical_address_host(relay.source)
+        has_direction
+        and bool(sender.aor)
+        and sender.host == canonical_address_host(forwarding.source)
     )
 
 
-def _is_checked_by_peer_node(relay: Relay) -> bool:
+def _is_checked_by_peer_node(forwarding: ForwardingState) -> bool:
     """Return True if another cluster node is responsible for checking this REFER.
 
     That node tracks the dialog, and the request has passed it or will pass it.
     """
-    if relay.dialog_id != PLACEHOLDER_DIALOG_ID:
+    if forwarding.dialog_id != PLACEHOLDER_DIALOG_ID:
         return False
     return (
-        not relay.is_sent_by_caller
-        or relay.source.host in relay.worker.features[ProtectedAddresses].cluster_hosts
+        not forwarding.is_sent_by_caller
+        or forwarding.source.host in forwarding.worker.features[ProtectedAddresses].cluster_hosts
     )
 
 
-def is_refer_sender_exempt(relay: Relay) -> bool:
+def is_refer_sender_exempt(forwarding: ForwardingState) -> bool:
     """Return True if a REFER's sender need not be a known user: it is trusted, or `[auth]` is
     off.
     """
-    return Authentication not in relay.worker.features or is_trusted_source(
-        relay.worker, relay.source
+    return Authentication not in forwarding.worker.features or is_trusted_source(
+        forwarding.worker, forwarding.source
     )
 
 
-def _sender_and_recipient_in_dialog(relay: Relay) -> tuple[DialogParty, DialogParty] | None:
+def _sender_and_recipient_in_dialog(
+    forwarding: ForwardingState,
+) -> tuple[DialogParty, DialogParty] | None:
     """Return the sender and the recipient of an in-dialog request; None if it has no dialog
     record.
     """
-    observer = relay.worker.features.dialog_observer
-    dialog = None if observer is None or not relay.message.to_tag else observer.find_dialog(relay)
+    observer = forwarding.worker.features.dialog_observer
+    dialog = (
+        None
+        if observer is None or not forwarding.message.to_tag
+        else observer.find_dialog(forwarding)
+    )
     return (
         None
         if dialog is None or dialog.callee_leg_offset < 0
-        else find_sender_and_receiver(relay.worker, dialog)
+        else find_sender_and_receiver(forwarding.worker, dialog)
     )
 
 
-def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
+def refer_denial_reason(forwarding: ForwardingState, targets: list[Target] | None) -> bytes:
     """Return the reason for rejecting a REFER, or b"" if it may be relayed. `targets` are its
     destinations, or None if it follows its route set.
     """
-    if is_refer_sender_exempt(relay) or _is_checked_by_peer_node(relay):
+    if is_refer_sender_exempt(forwarding) or _is_checked_by_peer_node(forwarding):
         return b""
-    if not relay.authenticated_caller:
+    if not forwarding.authenticated_caller:
         return REASON_UNKNOWN_SENDER
-    parties = _sender_and_recipient_in_dialog(relay)
-    if parties is None and is_dialog_record_missing(relay):
+    parties = _sender_and_recipient_in_dialog(forwarding)
+    if parties is None and is_dialog_record_missing(forwarding):
         return _REASON_UNKNOWN_DIALOG
     recipients = [target.aor for target in targets or ()] + ([parties[1].aor] if parties else [])
     if all(
-        are_in_same_tenant(relay.worker, relay.authenticated_caller, aor)
+        are_in_same_tenant(forwarding.worker, forwarding.authenticated_caller, aor)
         for aor in recipients
         if aor
     ):
@@ -129,11 +139,11 @@ def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
 
 def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | None) -> None:
     """Reject a REFER that the policy is about to relay, unless its sender may send it."""
-    relay: Relay = request.relay_state
+    forwarding: ForwardingState = request.forwarding
     # a user must not address an out-of-dialog REFER to a gateway either
-    if not request.in_dialog and not is_refer_sender_exempt(relay):
-        relay.uri_from_3xx_or_refer = request.message.request_uri
-    reason = refer_denial_reason(relay, targets)
+    if not request.in_dialog and not is_refer_sender_exempt(forwarding):
+        forwarding.uri_from_3xx_or_refer = request.message.request_uri
+    reason = refer_denial_reason(forwarding, targets)
     if reason and not request.final_status:
         reject_refer(request, reason)
 
@@ -141,5 +151,5 @@ def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | 
 def reject_refer(request: ProxyRequest, reason: bytes) -> None:
     """Respond 403 to a REFER, and log and count it."""
     request.worker.counters.add(FORBIDDEN_REFERS, 1)
-    log_denied_request(request.relay_state, REJECTED_FORBIDDEN_REFER, STATUS_FORBIDDEN, reason)
+    log_denied_request(request.forwarding, REJECTED_FORBIDDEN_REFER, STATUS_FORBIDDEN, reason)
     request.reject(STATUS_FORBIDDEN)

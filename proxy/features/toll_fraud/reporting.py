@@ -2,35 +2,35 @@
 
 from __future__ import annotations
 
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.ended_call import user_at_host
 from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD, EventKind, HistoryEvent
 
 
 def log_denied_request(
-    relay: Relay, event_name: bytes, status: int, detail: bytes, owner: bytes = b""
+    forwarding: ForwardingState, event_name: bytes, status: int, detail: bytes, owner: bytes = b""
 ) -> None:
     """Log a request that toll fraud protection has denied, and add it to the event history.
 
     If the denied target is a registered contact, `owner` is its AoR. The denial gets a history
     event of its own, because the call may still succeed on another branch.
     """
-    worker, message = relay.worker, relay.message
+    worker, message = forwarding.worker, forwarding.message
     worker.log.warning(
         event_name.decode(),
-        source=relay.source.host,
+        source=forwarding.source.host,
         method=message.method,
         call_id=message.call_id,
-        user=owner or relay.authenticated_caller or message.from_uri,
+        user=owner or forwarding.authenticated_caller or message.from_uri,
         reason=detail,
     )
     if worker.log.is_event_history_enabled and message.method != "ACK":
         event = HistoryEvent(
             EventKind.CALL,
             worker.wall_ms,
-            relay.authenticated_caller or user_at_host(message.from_uri),
+            forwarding.authenticated_caller or user_at_host(message.from_uri),
             owner or user_at_host(message.to_uri),
-            relay.source.hostport,
+            forwarding.source.hostport,
             message.call_id,
             event_name,
             detail[:MAX_BYTES_PER_TEXT_FIELD],

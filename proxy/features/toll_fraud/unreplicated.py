@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.targets import target_for_request_uri
 from proxy.dialog.layout import LEG_DESTINATION_INDEX
 from proxy.dialog.record import dialog_key, read_leg_string
@@ -24,36 +24,38 @@ from proxy.limits.counters import REQUESTS_DROPPED
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 
-def must_wait_for_dialog_replication(relay: Relay) -> bool:
+def must_wait_for_dialog_replication(forwarding: ForwardingState) -> bool:
     """Return True if a re-INVITE or REFER over UDP would be denied only because its dialog record
     has not yet been replicated from a cluster peer.
     """
-    message, tracker = relay.message, relay.worker.dialog_tracker
-    if tracker is None or not tracker.store.rules.replicated or relay.source.transport:
+    message, tracker = forwarding.message, forwarding.worker.dialog_tracker
+    if tracker is None or not tracker.store.rules.replicated or forwarding.source.transport:
         return False
-    if not is_dialog_record_missing(relay) or _dialog_has_next_hop_address(tracker, relay):
+    if not is_dialog_record_missing(forwarding) or _dialog_has_next_hop_address(
+        tracker, forwarding
+    ):
         return False
-    caller_tag = message.from_tag if relay.is_sent_by_caller else message.to_tag
+    caller_tag = message.from_tag if forwarding.is_sent_by_caller else message.to_tag
     dialog = tracker.get_dialog(dialog_key(message.call_id, caller_tag))
-    if dialog is not None and dialog.did == relay.dialog_id:
+    if dialog is not None and dialog.did == forwarding.dialog_id:
         # A live call lacks the callee's address until a 2xx that the peer saw has been applied.
         if not dialog.is_live:
             return False
     elif tracker.store.peer_replication_state() == PEERS_IN_SYNC:
         return False
     try:
-        return not relay.is_invite or dials_number_at_trusted_host(
-            relay, target_for_request_uri(relay)
+        return not forwarding.is_invite or dials_number_at_trusted_host(
+            forwarding, target_for_request_uri(forwarding)
         )
     except BadMessage:  # forwarding rejects it
         return False
 
 
-def _dialog_has_next_hop_address(tracker: DialogTracker, relay: Relay) -> bool:
+def _dialog_has_next_hop_address(tracker: DialogTracker, forwarding: ForwardingState) -> bool:
     """Return True if the dialog record holds the address to which an in-dialog request must be
     forwarded.
     """
-    dialog = tracker.match_dialog(relay.message, relay.dialog_id)
+    dialog = tracker.match_dialog(forwarding.message, forwarding.dialog_id)
     if dialog is None or not dialog.from_caller or not dialog.is_live:
         return dialog is not None
     return bool(

@@ -4,7 +4,7 @@ from proxy.dialog.topology_hiding cimport TopologyHidingState
 from proxy.features.topology_hiding.call_ids cimport internal_call_id, external_call_id
 from proxy.core.signing.encryption cimport decrypt_token, put_in_bounded_cache, encrypt_token
 from proxy.features.topology_hiding.external_headers cimport rewrite_message
-from proxy.core.signing.signer cimport Signer
+from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.sip.grammar cimport slice_bytes, contains_text
 from proxy.sip.message cimport Message, parse
 
@@ -18,25 +18,25 @@ cdef class DecodedB2buaTag:
 
 
 @cython.locals(texts=list)
-cpdef DecodedB2buaTag decode_b2bua_tag(Signer signer, bytes tag)
+cpdef DecodedB2buaTag decode_b2bua_tag(BranchAndRouteSigner signer, bytes tag)
 @cython.locals(party=DecodedB2buaTag)
-cpdef bytes internal_tag(Signer signer, bytes tag)
+cpdef bytes internal_tag(BranchAndRouteSigner signer, bytes tag)
 @cython.locals(did=bytes, cache_key=bytes, cached=bytes)
-cpdef bytes external_tag(Signer signer, TopologyHidingState hiding_state, bytes party, bytes tag)
+cpdef bytes external_tag(BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party, bytes tag)
 @cython.locals(changes=dict, caller=bytes)
 cpdef dict header_changes_to_mask_dialog_ids(
-    Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
+    BranchAndRouteSigner signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
 cpdef dict _header_changes_for_b2bua_mode(
-    Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
+    BranchAndRouteSigner signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
 @cython.locals(translation=bytes)
 cpdef bytes encode_how_dialog_ids_are_masked(TopologyHidingState hiding_state, bint to_callee)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
-cpdef dict header_changes_to_unmask_dialog_ids(Signer signer, Message message, bytes translation)
+cpdef dict header_changes_to_unmask_dialog_ids(BranchAndRouteSigner signer, Message message, bytes translation)
 @cython.locals(changes=dict, header=int, tag=bytes)
-cpdef Message unmask_tags_in_response(Signer signer, Message response)
+cpdef Message unmask_tags_in_response(BranchAndRouteSigner signer, Message response)
 @cython.locals(offsets="int *", index=int)
 cpdef dict header_changes_for_tag(Message message, int header, bytes tag)
 @cython.locals(changes=dict, index=int)

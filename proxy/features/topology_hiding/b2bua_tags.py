@@ -16,7 +16,7 @@ from operator import add
 import cython
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
@@ -61,7 +61,7 @@ class DecodedB2buaTag:
         self.tag = tag
 
 
-def decode_b2bua_tag(signer: Signer, tag: bytes) -> DecodedB2buaTag | None:
+def decode_b2bua_tag(signer: BranchAndRouteSigner, tag: bytes) -> DecodedB2buaTag | None:
     """Decrypt a B2BUA tag; return None if this server did not generate it."""
     if not tag.startswith(_B2BUA_TAG_PREFIX):
         return None
@@ -69,14 +69,14 @@ def decode_b2bua_tag(signer: Signer, tag: bytes) -> DecodedB2buaTag | None:
     return DecodedB2buaTag(*texts) if texts else None
 
 
-def internal_tag(signer: Signer, tag: bytes) -> bytes:
+def internal_tag(signer: BranchAndRouteSigner, tag: bytes) -> bytes:
     """Return the real tag behind a B2BUA tag; any other tag is returned unchanged."""
     party = decode_b2bua_tag(signer, tag)
     return tag if party is None else party.tag
 
 
 def external_tag(
-    signer: Signer, hiding_state: TopologyHidingState, party: bytes, tag: bytes
+    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, party: bytes, tag: bytes
 ) -> bytes:
     """Return the encrypted tag that replaces the From or To tag `tag` in B2BUA mode. `party` says
     whether `tag` is the caller's or the callee's. In other modes, `tag` is returned unchanged.
@@ -100,7 +100,10 @@ def external_tag(
 
 
 def header_changes_to_mask_dialog_ids(
-    signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, message: Message
+    signer: BranchAndRouteSigner,
+    hiding_state: TopologyHidingState,
+    to_callee: bool,
+    message: Message,
 ) -> HeaderLineChanges:
     """Return the Call-ID, tag and CSeq changes that hide one party from the other."""
     changes: HeaderLineChanges = {}
@@ -114,7 +117,10 @@ def header_changes_to_mask_dialog_ids(
 
 
 def _header_changes_for_b2bua_mode(
-    signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, message: Message
+    signer: BranchAndRouteSigner,
+    hiding_state: TopologyHidingState,
+    to_callee: bool,
+    message: Message,
 ) -> HeaderLineChanges:
     """Return the header changes that replace the tag and shift the CSeq in B2BUA mode. There are no
     changes in other topology hiding modes.
@@ -133,7 +139,7 @@ def _header_changes_for_b2bua_mode(
 
 
 def mask_tag_and_cseq_in_request(
-    signer: Signer, record: DialogRecord, callee: Leg, to_caller: bool, request: bytes
+    signer: BranchAndRouteSigner, record: DialogRecord, callee: Leg, to_caller: bool, request: bytes
 ) -> bytes:
     """Return a server-generated in-dialog request with the tag and CSeq that its receiver knows.
 
@@ -163,7 +169,7 @@ def encode_how_dialog_ids_are_masked(hiding_state: TopologyHidingState, to_calle
 
 
 def header_changes_to_unmask_dialog_ids(
-    signer: Signer, message: Message, translation: bytes
+    signer: BranchAndRouteSigner, message: Message, translation: bytes
 ) -> HeaderLineChanges:
     """Return the header changes that undo topology hiding in a received message by restoring its
     original Call-ID, tag and CSeq.
@@ -180,7 +186,7 @@ def header_changes_to_unmask_dialog_ids(
     return changes | (header_changes_for_cseq_shift(message, shift) if shift else {})
 
 
-def unmask_tags_in_response(signer: Signer, response: Message) -> Message:
+def unmask_tags_in_response(signer: BranchAndRouteSigner, response: Message) -> Message:
     """Undo B2BUA tag masking in the response to a request that this server has generated, restoring
     the parties' original tags.
     """
@@ -223,7 +229,7 @@ def header_changes_for_cseq_shift(message: Message, shift: int) -> HeaderLineCha
 # -- headers that identify a dialog ---------------------------------------------------------------
 
 
-def with_internal_dialog_ids(signer: Signer, value: bytes) -> bytes:
+def with_internal_dialog_ids(signer: BranchAndRouteSigner, value: bytes) -> bytes:
     """Restore the internal Call-ID and tags in a Replaces, Join or Target-Dialog value."""
     call_id, semicolon, tags = value.partition(b";")
     internal_tags = DIALOG_TAG_PARAM_PATTERN.sub(
@@ -232,7 +238,9 @@ def with_internal_dialog_ids(signer: Signer, value: bytes) -> bytes:
     return internal_call_id(signer, call_id.strip()) + semicolon + internal_tags
 
 
-def unmask_and_parse_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
+def unmask_and_parse_replaces(
+    signer: BranchAndRouteSigner, replaces: bytes
+) -> tuple[bytes, bytes, bytes]:
     """Parse a Replaces value and undo topology hiding in it. Return the original Call-ID, to-tag
     (the receiver's) and from-tag, as the dialog record stores them.
     """
@@ -240,7 +248,7 @@ def unmask_and_parse_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, b
 
 
 def with_external_dialog_ids(
-    signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, value: bytes
+    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, to_callee: bool, value: bytes
 ) -> bytes:
     """Apply topology hiding to the Call-ID and tags in a Replaces, Join or Target-Dialog value. The
     result has the identifiers that the callee knows if `to_callee` is True, and otherwise those

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.core.signing.encryption cimport decrypt_token, put_in_bounded_cache, encrypt_token
-from proxy.core.signing.signer cimport Signer
+from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.sip.grammar cimport Bytes, find_byte
 from proxy.sip.scanner cimport hash_call_id
 
@@ -10,11 +10,11 @@ cdef int MAX_CALL_ID_BYTES, _FIRST_NON_ASCII_CODE
 cdef unsigned int _FNV_PRIME_INVERSE, FNV_PRIME, SHARD_COUNT
 
 @cython.locals(cache_key=bytes, cached=bytes, texts=list)
-cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes caller_tag)
+cpdef bytes external_call_id(BranchAndRouteSigner signer, bytes prefix, bytes call_id, bytes caller_tag)
 @cython.locals(
     letters=Bytes, count=int, i=int, j=int, partial_hash="unsigned int",
     third_letter="unsigned int", before_last="unsigned int",
 )
 cdef bytes _worker_affinity_suffix(unsigned int prefix_hash, unsigned int target_hash)
 @cython.locals(offset=Py_ssize_t, texts=list)
-cpdef bytes internal_call_id(Signer signer, bytes call_id)
+cpdef bytes internal_call_id(BranchAndRouteSigner signer, bytes call_id)

@@ -16,7 +16,7 @@ import cython
 
 from proxy.constants import FNV_PRIME
 from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.limits.bounds import MAX_CALL_ID_BYTES
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import hash_call_id
@@ -30,7 +30,9 @@ _FIRST_NON_ASCII_CODE = 128  # upper bound of an ASCII character
 _CALL_ID_ENCRYPTION_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
-def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller_tag: bytes) -> bytes:
+def external_call_id(
+    signer: BranchAndRouteSigner, prefix: bytes, call_id: bytes, caller_tag: bytes
+) -> bytes:
     """Return the masked Call-ID that the callee sees; `caller_tag` is the caller's tag.
 
     The original is returned if there is no prefix or the masked Call-ID would be too long.
@@ -82,7 +84,7 @@ def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
     raise AssertionError("no three letters give the Call-ID this shard")
 
 
-def internal_call_id(signer: Signer, call_id: bytes) -> bytes:
+def internal_call_id(signer: BranchAndRouteSigner, call_id: bytes) -> bytes:
     """Return the original of a masked Call-ID; any other Call-ID is returned unchanged."""
     offset = call_id.rfind(b".")
     texts = (

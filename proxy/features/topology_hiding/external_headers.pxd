@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.dialog.topology_hiding cimport TopologyHidingState, build_topology_hiding_contact
 from proxy.core.signing.encryption cimport encrypt_token
-from proxy.core.signing.signer cimport Signer
+from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
@@ -11,11 +11,11 @@ cdef int CONTACT
 cdef BytesBuilder _message_buffer
 
 @cython.locals(info=bytes)
-cpdef bytes _external_contact(Signer signer, TopologyHidingState hiding_state, bytes party,
+cpdef bytes _external_contact(BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party,
     bytes contact)
 @cython.locals(changes=dict, contact=bytes, index=int)
 cpdef dict external_contact_changes(
-    Signer signer, TopologyHidingState hiding_state, bytes party, Message message
+    BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party, Message message
 )
 @cython.locals(data=bytes, draft=BytesBuilder, offset=int, index=int, last_index=int, line=int,
                new_value=bytes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from proxy.core.signing.encryption import encrypt_token
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.topology_hiding import TopologyHidingState, build_topology_hiding_contact
 from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.header_ids import CONTACT
@@ -23,7 +23,7 @@ HeaderLineChanges = dict[int, bytes | None]
 
 
 def _external_contact(
-    signer: Signer, hiding_state: TopologyHidingState, party: bytes, contact: bytes
+    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, party: bytes, contact: bytes
 ) -> bytes:
     """Return the Contact with this server's address that replaces a party's real `contact`.
 
@@ -39,7 +39,7 @@ def _external_contact(
 
 
 def external_contact_changes(
-    signer: Signer, hiding_state: TopologyHidingState, party: bytes, message: Message
+    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, party: bytes, message: Message
 ) -> HeaderLineChanges:
     """Return the header changes that replace each Contact of a message with one that has this
     server's address.

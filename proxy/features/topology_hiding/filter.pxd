@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport TopologyFilter
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.topology_hiding.outgoing cimport build_hidden_request
 from proxy.features.topology_hiding.requests cimport unhide_request
@@ -21,8 +21,8 @@ cdef class TopologyHiding(TopologyFilter):
     cpdef bytes restore_replaces(self, bytes value)
     cpdef object hiding_state_of_invite(self, Message request)
     cpdef bytes build_hidden_branch_request(
-        self, Relay relay, Target target, bytes branch, int listener, int breadth)
+        self, ForwardingState forwarding, Target target, bytes branch, int listener, int breadth)
     @cython.locals(token=ViaToken)
     cpdef bytes rewrite_response(self, Message response, bytes datagram, Dialog dialog)
-    cpdef bytes rewrite_local_response(self, Relay relay, bytes datagram)
+    cpdef bytes rewrite_local_response(self, ForwardingState forwarding, bytes datagram)
     cpdef on_stateless_response(self, Message response)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import TopologyFilter
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.features.topology_hiding.b2bua_tags import with_internal_dialog_ids
@@ -75,12 +75,17 @@ class TopologyHiding(TopologyFilter):
         )
 
     def build_hidden_branch_request(
-        self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
+        self,
+        forwarding: ForwardingState,
+        target: Target,
+        branch: bytes,
+        listener: int,
+        breadth: int,
     ) -> bytes:
         """Build the outgoing request for a branch with the topology hidden, so that it shows only
         this server's Via and Contact.
         """
-        return build_hidden_request(relay, target, branch, listener, breadth)
+        return build_hidden_request(forwarding, target, branch, listener, breadth)
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
         """Apply topology hiding to a response that is being forwarded, so that it reveals neither
@@ -89,11 +94,11 @@ class TopologyHiding(TopologyFilter):
         token = self._last_via_token if response is self._last_restored_response else None
         return hide_response(self.worker, response, datagram, dialog, token)
 
-    def rewrite_local_response(self, relay: Relay, datagram: bytes) -> bytes:
+    def rewrite_local_response(self, forwarding: ForwardingState, datagram: bytes) -> bytes:
         """Apply topology hiding to a response that this server generates, so that it has the
         Call-ID and tags that its recipient uses.
         """
-        return hide_local_response(relay, datagram)
+        return hide_local_response(forwarding, datagram)
 
     def on_stateless_response(self, response: Message) -> None:
         """Update the dialog from a 2xx to a re-INVITE or UPDATE that is forwarded statelessly.

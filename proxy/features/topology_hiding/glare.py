@@ -16,29 +16,29 @@ from proxy.transaction.states import TransactionState
 if TYPE_CHECKING:
     from proxy.dialog.dialog import Dialog
 
-Relay = Any  # avoids a circular import
+ForwardingState = Any  # avoids a circular import
 RETRY_AFTER_HEADER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten seconds
 
 
-def raise_if_b2bua_must_respond(relay: Relay, dialog: Dialog) -> None:
+def raise_if_b2bua_must_respond(forwarding: ForwardingState, dialog: Dialog) -> None:
     """Raise `RequestRejected` if the B2BUA must respond to an in-dialog request itself.
 
     The exception holds the response to send, and the request is not forwarded. This applies to a
     re-INVITE in glare, to a re-INVITE whose session interval is too short, and to an UPDATE that
     only refreshes the session.
     """
-    if relay.is_invite:
-        check_session_interval(relay.message)
-        _reject_reinvite_on_glare(relay, dialog)
+    if forwarding.is_invite:
+        check_session_interval(forwarding.message)
+        _reject_reinvite_on_glare(forwarding, dialog)
     elif (
-        relay.message.method == "UPDATE"
-        and relay.topology_hiding_state.has_session_timers
+        forwarding.message.method == "UPDATE"
+        and forwarding.topology_hiding_state.has_session_timers
         and dialog.is_live
     ):
-        reply_to_session_refresh(relay, dialog)
+        reply_to_session_refresh(forwarding, dialog)
 
 
-def _reject_reinvite_on_glare(relay: Relay, dialog: Dialog) -> None:
+def _reject_reinvite_on_glare(forwarding: ForwardingState, dialog: Dialog) -> None:
     """Reject a re-INVITE with 491 or 500 if another INVITE is pending in the dialog.
 
     The rejection is raised as `RequestRejected`. The status is 500 if the same party sent both
@@ -47,9 +47,9 @@ def _reject_reinvite_on_glare(relay: Relay, dialog: Dialog) -> None:
     The pending INVITE is found by its transaction key, which the dialog record stores. After a
     worker crash that transaction is gone, and the parties resolve glare themselves.
     """
-    worker = relay.worker
+    worker = forwarding.worker
     layer = worker.transaction_layer
-    own_invite = layer.find_cancelled_invite(relay.message)
+    own_invite = layer.find_cancelled_invite(forwarding.message)
     pending_invite = layer.server_transactions.find(
         "INVITE", read_extension_field(dialog.encoded_record, b"asked")
     )
@@ -60,8 +60,8 @@ def _reject_reinvite_on_glare(relay: Relay, dialog: Dialog) -> None:
     ):
         status = (
             500
-            if pending_invite.transaction_user.relay_state.is_sent_by_caller
-            == relay.is_sent_by_caller
+            if pending_invite.transaction_user.forwarding.is_sent_by_caller
+            == forwarding.is_sent_by_caller
             else 491
         )
         raise RequestRejected(

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.core.relay cimport Relay
+from proxy.core.relay cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport TopologyHidingState, read_hiding_state
 from proxy.dialog.record cimport dialog_key
@@ -14,7 +14,7 @@ from proxy.features.topology_hiding.external_headers cimport (
     rewrite_message,
 )
 from proxy.core.signing.encryption cimport encrypt_token
-from proxy.core.signing.signer cimport Signer
+from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.registrar.lookup cimport Target
 from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport contains_text
@@ -25,18 +25,18 @@ cdef int FLAGS_OFFSET, LEG_COUNT_OFFSET, RECORD_HEADER_BYTES, FLAG_HAS_BRIDGE_ST
 cdef int VIA
 
 @cython.locals(hiding_state=TopologyHidingState, outgoing_state=TopologyHidingState,
-               message=Message, received=Message, dialog=Dialog, signer=Signer, from_caller=bint,
+               message=Message, received=Message, dialog=Dialog, signer=BranchAndRouteSigner, from_caller=bint,
                to_callee=bint, has_timers=bint, kind=bytes, top_via_index=int, changes=dict,
                lower_vias=bytes,
                sender_target=bytes, encoded_timer=bytes, translation=bytes, token=bytes,
                lines=bytes, texts=list, routes_to_callee=bytes)
 cpdef bytes build_hidden_request(
-    Relay relay, Target target, bytes branch, int listener, int breadth
+    ForwardingState forwarding, Target target, bytes branch, int listener, int breadth
 )
 cdef TopologyHidingState _outgoing_leg_hiding_state(Dialog dialog, TopologyHidingState hiding_state)
 @cython.locals(
     routes=list, flags=bytes, own_count=int, own_routes=bytes, to_caller=bytes, cseq="long long"
 )
 cdef TopologyHidingState _hiding_state_from_request(
-    Message request, TopologyHidingState hiding_state, Relay relay
+    Message request, TopologyHidingState hiding_state, ForwardingState forwarding
 )

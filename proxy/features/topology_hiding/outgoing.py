@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import cython
 
-from proxy.core.relay import Relay
+from proxy.core.relay import ForwardingState
 from proxy.core.signing.encryption import encrypt_token
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
@@ -62,29 +62,33 @@ VIA_TOKEN_KIND_INITIAL_REQUEST = b"n"  # an initial or out-of-dialog request
 
 
 def build_hidden_request(
-    relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
+    forwarding: ForwardingState, target: Target, branch: bytes, listener: int, breadth: int
 ) -> bytes:
-    """Build a branch's request like `Relay.build_branch_request`, then hide the topology.
+    """Build a branch's request like `ForwardingState.build_branch_request`, then hide the topology.
 
     The removed data is encrypted into our Via and comes back in the response.
     """
-    hiding_state = relay.topology_hiding_state
+    hiding_state = forwarding.topology_hiding_state
     assert hiding_state is not None
-    relay.topology_hiding_state = None
+    forwarding.topology_hiding_state = None
     try:
-        message = parse(relay.build_branch_request(target, branch, listener, breadth))
+        message = parse(forwarding.build_branch_request(target, branch, listener, breadth))
     finally:
-        relay.topology_hiding_state = hiding_state
-    signer, received, dialog = relay.worker.branch_and_route_signer, relay.message, relay.dialog
-    from_caller = relay.is_sent_by_caller
+        forwarding.topology_hiding_state = hiding_state
+    signer, received, dialog = (
+        forwarding.worker.branch_and_route_signer,
+        forwarding.message,
+        forwarding.dialog,
+    )
+    from_caller = forwarding.is_sent_by_caller
     kind = DIRECTION_TO_CALLER if from_caller else DIRECTION_TO_CALLEE  # where its responses go
     if not message.to_tag and message.method != "CANCEL":
         kind = VIA_TOKEN_KIND_INITIAL_REQUEST
-        hiding_state = _hiding_state_from_request(message, hiding_state, relay)
+        hiding_state = _hiding_state_from_request(message, hiding_state, forwarding)
     elif (
         not from_caller and not hiding_state.routes_to_callee and not hiding_state.has_dialog_record
     ):
-        routes_to_callee = _route_set_to_callee(received, relay.source)
+        routes_to_callee = _route_set_to_callee(received, forwarding.source)
         flags, prefix, own_routes, to_caller, _ = hiding_state.to_fields()
         hiding_state = TopologyHidingState(flags, prefix, own_routes, to_caller, routes_to_callee)
     top_via_index = message.first_header_index(VIA)
@@ -98,7 +102,7 @@ def build_hidden_request(
     if message.method != "ACK":  # an ACK gets no response
         lower_vias = b", ".join(message.headers(VIA)[1:])
         sender_target = (
-            _sender_remote_target(relay)
+            _sender_remote_target(forwarding)
             if hiding_state.has_dialog_record and kind != VIA_TOKEN_KIND_INITIAL_REQUEST
             else b""
         )
@@ -142,7 +146,7 @@ def _outgoing_leg_hiding_state(
 
 
 def _hiding_state_from_request(
-    request: Message, hiding_state: TopologyHidingState, relay: Relay
+    request: Message, hiding_state: TopologyHidingState, forwarding: ForwardingState
 ) -> TopologyHidingState:
     """Return `hiding_state` completed with the data of an outgoing initial request.
 
@@ -152,10 +156,10 @@ def _hiding_state_from_request(
     """
     routes, flags = request.values(RECORD_ROUTE), hiding_state.flags
     own_count = 2 if routes and contains_text(routes[0], b";r2=on") else 1
-    if relay.dialog is not None:
+    if forwarding.dialog is not None:
         flags += FLAG_HAS_DIALOG_RECORD
         if hiding_state.is_b2bua:
-            cseq = relay.message.cseq  # signed when compiled, because it may be 0
+            cseq = forwarding.message.cseq  # signed when compiled, because it may be 0
             flags += b"%d" % (cseq - 1)
     own_routes, to_caller = b", ".join(routes[:own_count]), b", ".join(routes[own_count:])
     return TopologyHidingState(
@@ -163,16 +167,16 @@ def _hiding_state_from_request(
     )
 
 
-def _sender_remote_target(relay: Relay) -> bytes:
+def _sender_remote_target(forwarding: ForwardingState) -> bytes:
     """Return the Contact and real (NAT) address of an INVITE's or UPDATE's sender, space-separated.
 
     They become the sender's remote target if the request is accepted. Other methods give empty
     bytes.
     """
-    if relay.message.method not in ("INVITE", "UPDATE"):
+    if forwarding.message.method not in ("INVITE", "UPDATE"):
         return b""
-    contact = remote_target(relay.message)
-    return contact + b" " + sender_real_address(contact, relay.message, relay.source)
+    contact = remote_target(forwarding.message)
+    return contact + b" " + sender_real_address(contact, forwarding.message, forwarding.source)
 
 
 def find_invite_hiding_state(worker: WorkerContext, request: Message) -> TopologyHidingState | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.topology_hiding import TopologyHidingState, hiding_state_of_leg
@@ -45,7 +45,10 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
 
 
 def replaces_and_join_header_changes(
-    signer: Signer, request: Message, hiding_state: TopologyHidingState, to_callee: bool
+    signer: BranchAndRouteSigner,
+    request: Message,
+    hiding_state: TopologyHidingState,
+    to_callee: bool,
 ) -> dict[int, bytes | None]:
     """Return the header changes that translate a request's Replaces, Join and Target-Dialog to the
     Call-ID and tags that its recipient knows.

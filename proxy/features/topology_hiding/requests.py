@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import cython
 
 from proxy.core.signing.encryption import decrypt_token
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.layout import CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
 from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.topology_hiding import (
@@ -131,7 +131,9 @@ def _is_b2bua_contact(uri: Uri, hiding_state: TopologyHidingState) -> bool:
     return not uri.user or contains_text(hiding_state.flags, FLAG_KEEP_CONTACT_USER)
 
 
-def _with_internal_ids(signer: Signer, request: Message, translation: bytes) -> Message:
+def _with_internal_ids(
+    signer: BranchAndRouteSigner, request: Message, translation: bytes
+) -> Message:
     """Undo topology hiding in the Call-ID, tag and CSeq of an in-dialog request, and return the
     request.
 
@@ -146,7 +148,7 @@ def _with_internal_ids(signer: Signer, request: Message, translation: bytes) -> 
 
 
 def _restore_target_and_route(
-    signer: Signer,
+    signer: BranchAndRouteSigner,
     request: Message,
     party: bytes,
     contact: bytes,

@@ -17,7 +17,7 @@ from proxy.features.topology_hiding.external_headers cimport (
     remove_header_lines,
     rewrite_message,
 )
-from proxy.core.signing.signer cimport Signer
+from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.sip.grammar cimport contains_text, ranges_equal
 from proxy.sip.headers cimport Via, parse_via, split_commas
 from proxy.sip.message cimport Message, parse
@@ -45,5 +45,5 @@ cpdef Dialog _find_response_dialog(
 )
 cdef TopologyHidingState _with_callee_routes(TopologyHidingState hiding_state, list routes)
 @cython.locals(external_id=bytes, call_id=bytes)
-cdef _store_hiding_state(Signer signer, Message response, TopologyHidingState hiding_state,
+cdef _store_hiding_state(BranchAndRouteSigner signer, Message response, TopologyHidingState hiding_state,
     Dialog dialog)

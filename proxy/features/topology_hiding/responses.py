@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import cython
 
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import (
@@ -46,7 +46,7 @@ if not cython.compiled:
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
-    from proxy.core.relay import Relay
+    from proxy.core.relay import ForwardingState
 
 
 def unhide_response(
@@ -221,7 +221,10 @@ def _with_callee_routes(
 
 
 def _store_hiding_state(
-    signer: Signer, response: Message, hiding_state: TopologyHidingState, dialog: Dialog
+    signer: BranchAndRouteSigner,
+    response: Message,
+    hiding_state: TopologyHidingState,
+    dialog: Dialog,
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
     if are_server_routes_stored(dialog.encoded_record, response.to_tag, hiding_state):
@@ -235,22 +238,25 @@ def _store_hiding_state(
     )
 
 
-def hide_local_response(relay: Relay, datagram: bytes) -> bytes:
+def hide_local_response(forwarding: ForwardingState, datagram: bytes) -> bytes:
     """Apply topology hiding to this server's own response to an in-dialog request.
 
     The response gets the Call-ID and tags that the request's sender knows.
     """
-    hiding_state = relay.topology_hiding_state
-    if hiding_state is None or not hiding_state.call_id_prefix or not relay.message.to_tag:
+    hiding_state = forwarding.topology_hiding_state
+    if hiding_state is None or not hiding_state.call_id_prefix or not forwarding.message.to_tag:
         return datagram
     message = parse(datagram)
     changes = header_changes_to_mask_dialog_ids(
-        relay.worker.branch_and_route_signer, hiding_state, not relay.is_sent_by_caller, message
+        forwarding.worker.branch_and_route_signer,
+        hiding_state,
+        not forwarding.is_sent_by_caller,
+        message,
     )
     lines = b""
     if 200 <= message.status < 300 and not message.has(CONTACT):
-        party = DIRECTION_TO_CALLEE if relay.is_sent_by_caller else DIRECTION_TO_CALLER
+        party = DIRECTION_TO_CALLEE if forwarding.is_sent_by_caller else DIRECTION_TO_CALLER
         lines = b"Contact: %b\r\n" % build_topology_hiding_contact(
-            hiding_state, party, relay.request_uri
+            hiding_state, party, forwarding.request_uri
         )
     return rewrite_message(message, changes, lines)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from proxy.dialog.bridge import CallEndpoint, read_bridge, read_extension_field
+from proxy.dialog.bridge import CallPartyReference, read_bridge, read_extension_field
 from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord
@@ -41,7 +41,7 @@ from proxy.sip.header_ids import (
 from proxy.sip.headers import parse_expires, split_commas
 from proxy.sip.message import Message
 
-Relay = Any  # avoids a circular import
+ForwardingState = Any  # avoids a circular import
 _MIN_SESSION_EXPIRES_S: Final = 90  # §5
 _TIMER_OPTION_TAG: Final = b"timer"
 SESSION_REFRESH_METHODS: Final = ("INVITE", "UPDATE")
@@ -131,21 +131,23 @@ def check_session_interval(request: Message) -> None:
         )
 
 
-def reply_to_session_refresh(relay: Relay, dialog: Dialog) -> None:
+def reply_to_session_refresh(forwarding: ForwardingState, dialog: Dialog) -> None:
     """Respond 200 to an UPDATE that only refreshes the session, without forwarding it.
 
     The other party may not support UPDATE, and has its own session timer. The response is raised as
     `RequestRejected`.
     """
-    request, timer = relay.message, parse_session_timer(relay.message, b"uas")
+    request, timer = forwarding.message, parse_session_timer(forwarding.message, b"uas")
     has_identity = request.has(P_ASSERTED_IDENTITY) or request.has(REMOTE_PARTY_ID)
     if timer is None or request.body or has_identity:
         return
     check_session_interval(request)
     contact = remote_target(request)
     dialog.on_in_dialog_request(request)
-    dialog.on_target_refresh(contact, sender_real_address(contact, request, relay.source), b"", b"")
-    store_session_timers(relay.worker, dialog, {dialog.from_caller: timer})
+    dialog.on_target_refresh(
+        contact, sender_real_address(contact, request, forwarding.source), b"", b""
+    )
+    store_session_timers(forwarding.worker, dialog, {dialog.from_caller: timer})
     raise RequestRejected("OK", 200, _granted_timer_headers(timer))
 
 
@@ -256,7 +258,7 @@ def store_session_timers(
         dialog.edit_record(edit)
 
 
-def store_sent_sdp(dialog: Dialog, call_end: CallEndpoint, sdp: bytes) -> None:
+def store_sent_sdp(dialog: Dialog, call_end: CallPartyReference, sdp: bytes) -> None:
     """Store the SDP last sent to a party in B2BUA mode, so that a session refresh can repeat it.
 
     See RFC 4028 §7.4. SDP sent to the caller is stored as the callee's SDP, and vice versa.

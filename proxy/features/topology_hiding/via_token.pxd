@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.core.signing.encryption cimport decrypt_token
-from proxy.core.signing.signer cimport Signer
+from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.dialog.topology_hiding cimport TopologyHidingState, find_parameter_value
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
@@ -17,4 +17,4 @@ cdef class ViaToken:
 
 
 @cython.locals(offset="int *", text=bytes, texts=list, first_field=bytes, token=ViaToken)
-cpdef ViaToken read_via_token(Signer signer, Message response)
+cpdef ViaToken read_via_token(BranchAndRouteSigner signer, Message response)

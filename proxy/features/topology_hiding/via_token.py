@@ -7,7 +7,7 @@ from __future__ import annotations
 import cython
 
 from proxy.core.signing.encryption import decrypt_token
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.topology_hiding import (
     HIDING_STATE_FIELD_COUNT,
     TopologyHidingState,
@@ -35,7 +35,7 @@ class ViaToken:
     hiding_state: TopologyHidingState
 
 
-def read_via_token(signer: Signer, response: Message) -> ViaToken | None:
+def read_via_token(signer: BranchAndRouteSigner, response: Message) -> ViaToken | None:
     """Decrypt the token in a response's top Via; return None if there is no valid one."""
     offsets = response.via_offsets
     text = find_parameter_value(slice_bytes(response.data, offsets[12], offsets[13]), b";th=")

@@ -13,14 +13,14 @@ from functools import partial
 from typing import Any
 
 from proxy.cluster.tags import NODE_ID_BITS_IN_TAG_EPOCH
-from proxy.core.client_request import STATUS_UNREACHABLE, ClientRequest, ignore_status
+from proxy.core.client_request import STATUS_UNREACHABLE, UacRequest, ignore_status
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import party_address_after_reconnect
 from proxy.core.request import ServerRequest
 from proxy.dialog import layout
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
-    CallEndpoint,
+    CallPartyReference,
     is_departed_party_caller,
     is_leg_answered_by_server,
     is_party_present,
@@ -43,7 +43,7 @@ from proxy.dialog.fields import list_profile_keys, read_extension_field_value
 from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
     DialogRouting,
-    RequestContent,
+    HeadersAndBody,
     build_in_dialog_request,
     routing_to_party,
 )
@@ -256,7 +256,7 @@ class InDialogSender:
                     cseq = leg.proxy_cseq_to_caller if to_caller else leg.proxy_cseq_to_callee
                     report = partial(self._on_bye_result, record.key, leg.tag, bit)
                     self.send_in_dialog_request(
-                        record, leg, to_caller, "BYE", cseq, report, RequestContent(headers)
+                        record, leg, to_caller, "BYE", cseq, report, HeadersAndBody(headers)
                     )
 
     def _on_bye_result(self, key: bytes, tag: bytes, pending_bye_flag: int, status: int) -> None:
@@ -366,7 +366,7 @@ class InDialogSender:
         # a re-INVITE without SDP would solicit an unwanted offer
         if method == "INVITE" and not sdp:
             method = "UPDATE" if headers else "OPTIONS"
-        content = RequestContent(headers, sdp)
+        content = HeadersAndBody(headers, sdp)
         self.worker.counters.add(DIALOG_PINGS, 1)
         report = partial(
             self._on_ping_result,
@@ -380,7 +380,7 @@ class InDialogSender:
         result = None
         if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_by_server(record, leg)):
             result = self.bridge_manager.refresh_response_handler_for(
-                CallEndpoint(record.key, b"", leg.tag, ping.to_caller)
+                CallPartyReference(record.key, b"", leg.tag, ping.to_caller)
             )
         self.send_in_dialog_request(
             record, leg, ping.to_caller, method, cseq, report, content, None, result
@@ -490,7 +490,7 @@ class InDialogSender:
             tag_epoch = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
             report = partial(self._on_probe_result, key, to_caller, tag_epoch)
             self.send_in_dialog_request(
-                record, leg, to_caller, "OPTIONS", cseq, report, RequestContent()
+                record, leg, to_caller, "OPTIONS", cseq, report, HeadersAndBody()
             )
 
     def _on_probe_result(self, key: bytes, to_caller: bool, sent_epoch: int, status: int) -> None:
@@ -513,7 +513,7 @@ class InDialogSender:
         method: str,
         cseq: int,
         on_status: Callable[[int], None],
-        content: RequestContent,
+        content: HeadersAndBody,
         digest_client: DigestClient | None = None,
         on_response: ResponseHandler | None = None,
     ) -> None:
@@ -526,7 +526,7 @@ class InDialogSender:
         if not to_caller and is_leg_answered_by_server(record, leg):
             self._deliver_to_local_uas(record, leg, method, cseq, on_status, content, on_response)
             return
-        party = CallEndpoint(record.key, b"", leg.tag, to_caller)
+        party = CallPartyReference(record.key, b"", leg.tag, to_caller)
         branch_seed = via_branch_seed(party, method, cseq)
         try:
             routing = current_routing_to_party(self.worker, record, leg, to_caller)
@@ -537,7 +537,7 @@ class InDialogSender:
         authorized = self._with_credentials(content, digest_client, method, routing.request_uri)
 
         def build(built_method: str, via: bytes, local_hostport: bytes) -> bytes:
-            request_content = authorized if built_method == method else RequestContent()
+            request_content = authorized if built_method == method else HeadersAndBody()
             datagram = build_in_dialog_request(
                 record, leg, to_caller, built_method, cseq, routing, via, request_content
             )
@@ -567,8 +567,8 @@ class InDialogSender:
             request.send_to(routing.next_hop, routing.socket)
 
     def _with_credentials(
-        self, content: RequestContent, digest_client: DigestClient | None, method: str, uri: bytes
-    ) -> RequestContent:
+        self, content: HeadersAndBody, digest_client: DigestClient | None, method: str, uri: bytes
+    ) -> HeadersAndBody:
         """Return `content`, a request's headers and body, with digest authorization headers added.
 
         If there was no challenge, `digest_client` is None and `content` is returned unchanged.
@@ -580,8 +580,8 @@ class InDialogSender:
         return replace(content, headers=content.headers + lines)
 
     def _with_next_sdp_version(
-        self, party: CallEndpoint, method: str, content: RequestContent
-    ) -> RequestContent:
+        self, party: CallPartyReference, method: str, content: HeadersAndBody
+    ) -> HeadersAndBody:
         """Return the `content` of a re-INVITE or UPDATE with its SDP o= line rewritten for `party`.
 
         The party then sees a new version of the SDP session that it already knows (RFC 3264 §8).
@@ -597,7 +597,7 @@ class InDialogSender:
         method: str,
         cseq: int,
         on_status: Callable[[int], None],
-        content: RequestContent,
+        content: HeadersAndBody,
         on_response: ResponseHandler | None,
     ) -> None:
         """Deliver a server-generated in-dialog request without using the network.
@@ -628,7 +628,7 @@ class InDialogSender:
         to_caller: bool,
         method: str,
         on_status: Callable[[int], None],
-        content: RequestContent,
+        content: HeadersAndBody,
         digest_client: DigestClient | None,
         on_response: ResponseHandler | None,
         response: Message,
@@ -701,7 +701,7 @@ class OneShotCallback(TimerOwner):
         self.on_final_status(0)
 
 
-class _InDialogRequest(ClientRequest):
+class _InDialogRequest(UacRequest):
     """A server-generated in-dialog request that can respond to a digest challenge."""
 
     on_challenge: Callable[[Message, Transaction], bool]
@@ -729,7 +729,7 @@ class _InDialogRequest(ClientRequest):
         )
 
 
-def via_branch_seed(call_endpoint: CallEndpoint, method: str, cseq: int) -> bytes:
+def via_branch_seed(call_endpoint: CallPartyReference, method: str, cseq: int) -> bytes:
     """Return bytes that identify an in-dialog request by its dialog, party, method and CSeq. The
     request's Via branch is derived from them, so a resent request has the same branch.
     """
@@ -773,7 +773,7 @@ def find_initial_invites(worker: WorkerContext, key: bytes) -> list[ServerReques
 
 def _is_initial_invite_of(incoming: ServerRequest, key: bytes) -> bool:
     """Return True if a request is the initial INVITE of the dialog under `key`."""
-    dialog = incoming.relay_state.dialog
+    dialog = incoming.forwarding.dialog
     return dialog is not None and dialog.key == key and not incoming.message.to_tag
 
 

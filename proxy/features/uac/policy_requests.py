@@ -12,10 +12,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
-from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest, RequestBuilder
+from proxy.core.client_request import STATUS_TIMEOUT, RequestBuilder, UacRequest
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import filter_reachable_targets
-from proxy.core.pending import TIMED_OUT, PendingResult
+from proxy.core.pending import TIMED_OUT, AsyncOperation
 from proxy.core.targets import is_secure_target
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN, MAX_FORWARDS
 from proxy.errors import BadMessage
@@ -85,7 +85,7 @@ def validate_request_spec(spec: PolicyRequestSpec) -> PolicyRequestSpec:
     return spec
 
 
-class PolicyRequestSender(PendingResult):
+class PolicyRequestSender(AsyncOperation):
     """The sender of an out-of-dialog request, such as a MESSAGE, that the policy originates.
 
     The request goes to one URI or to all contacts of a local user. The policy can await this object
@@ -213,7 +213,7 @@ class PolicyRequestSender(PendingResult):
 _TEXT_PLAIN_HEADER: Final = b"Content-Type: text/plain\r\n"
 
 
-class _PolicyRequestBranch(ClientRequest):
+class _PolicyRequestBranch(UacRequest):
     """One branch of a policy-generated request, which stores its final response."""
 
     def __init__(

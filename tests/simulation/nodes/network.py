@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from loadtests.reliability.ledger.agent import Address, UserAgent, describe_message
-from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
+from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraffic
 from proxy.sip.address import parse_address
 from tests.simulation.nodes.machine import Machine
 
@@ -24,7 +24,7 @@ class Network:
     def __init__(self, machine: Machine, seed: int, is_tracing: bool) -> None:
         self.machine, self.scheduler = machine, machine.scheduler
         self.random = random.Random(seed)
-        self.traffic = Traffic(self.scheduler, self._send_from_agent, seed)
+        self.traffic = SimulatedTraffic(self.scheduler, self._send_from_agent, seed)
         self.nodes: list[SimulatedNode] = []
         self.routes: list[SimulatedNode] = []  # the router picks one of these for each datagram
         self.is_link_up = True

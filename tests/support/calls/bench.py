@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from proxy.api.request import Request
-from proxy.core.pending import PendingOperations, PendingResult
-from proxy.core.relay import Relay
+from proxy.core.pending import AsyncOperation, RunningAsyncOperations
+from proxy.core.relay import ForwardingState
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
 from proxy.limits.overload import (
@@ -61,12 +61,14 @@ def request(
     return parse("\r\n".join([*lines, "Content-Length: 0", "", ""]).encode())
 
 
-def relay_of(world: World, message: Message, listener: int = 0) -> Relay:
-    """Return a `Relay` with its top Via already fixed, as the core does before forwarding."""
-    relay = Relay.__new__(Relay)
-    relay.init_relay(world.worker, message, CALLER, listener)
-    relay.top_via_with_received()
-    return relay
+def forwarding_state_of(world: World, message: Message, listener: int = 0) -> ForwardingState:
+    """Return a `ForwardingState` with its top Via already fixed, as the core does before
+    forwarding.
+    """
+    forwarding = ForwardingState.__new__(ForwardingState)
+    forwarding.init_forwarding_state(world.worker, message, CALLER, listener)
+    forwarding.top_via_with_received()
+    return forwarding
 
 
 def world(directory: Path, *listeners: str) -> World:
@@ -79,10 +81,10 @@ def world(directory: Path, *listeners: str) -> World:
     raise AssertionError("too many nodes")
 
 
-def fill_pending_slots(operations: PendingOperations) -> None:
+def fill_pending_slots(operations: RunningAsyncOperations) -> None:
     """Fill all slots for suspended policies."""
     while operations.count < MAX_PENDING_POLICY_LOOKUPS:
-        assert operations.try_add_with_timeout(PendingResult(), 300, 0)
+        assert operations.try_add_with_timeout(AsyncOperation(), 300, 0)
 
 
 def register_target(node: World, contact: str, source: str = "", path: str = "") -> Target:

@@ -66,7 +66,7 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
-from proxy.dialog.record import packed_dialog_count_increment
+from proxy.dialog.record import dialog_counter_increment
 from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import DialogSweep
@@ -374,7 +374,7 @@ class Flow:
             _, commit_stamp = table.read_with_commit_stamp(key)
             assert table.commit(key, commit_stamp, None, 0, 0)
         for key, payload in self.replicated_dialogs:
-            units = packed_dialog_count_increment(payload[STATE_OFFSET])
+            units = dialog_counter_increment(payload[STATE_OFFSET])
             assert table.commit(
                 key, 0, payload, get_u32(payload, NEXT_TIMER_CHECK_AT_S_OFFSET), units
             )

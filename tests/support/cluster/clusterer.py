@@ -57,8 +57,8 @@ class Clusterer:
         )
         state = saved_state.load_saved_state(context, WALL)
         self.topology = ClusterTopology(context, self.bus, state, lambda: None)
-        self.provisioning_relay = message_relays.ProvisioningSyncRelay(self.topology)
-        self.history_event_relay = message_relays.HistoryEventRelay(self.topology)
+        self.provisioning_relay = message_relays.ProvisioningSyncForwarder(self.topology)
+        self.history_event_relay = message_relays.HistoryEventForwarder(self.topology)
         self.activated: list[tuple[Any, str]] = []
         self.commands = ClusterCommandExecutor(
             self.topology, lambda *tag: self.activated.append(tag), lambda: None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from proxy.cluster.store import ExpiryCutoffs
+from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import dialog_key
@@ -56,7 +56,7 @@ class Node:
 
     def merge(self, key: bytes, body: bytes, tombstone_cutoff: int = 0) -> bool:
         """Merge `body` like `ReplicatedTableStore.merge_peer_record`; return True on a change."""
-        cutoffs = ExpiryCutoffs(self.number, self.store.wall, 5, tombstone_cutoff)
+        cutoffs = RecordExpiryCutoffs(self.number, self.store.wall, 5, tombstone_cutoff)
         payload, commit_stamp = self.table.read_with_commit_stamp(key)
         merged = merge_peer_record(self.adapter.codec, payload, body, cutoffs)
         return merged is not None and self.adapter.commit(key, commit_stamp, payload, merged)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from proxy.cluster.frames import Frame, decode_records
+from proxy.cluster.frames import ClusterFrame, decode_records
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     FrameKind,
-    Hello,
+    HelloMessage,
     ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
-    Welcome,
+    WelcomeMessage,
 )
 from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMessage
 
@@ -19,18 +19,18 @@ def format_quotas(numbers: dict[bytes, int]) -> str:
     return " ".join(f"{name.decode()} {number}" for name, number in numbers.items())
 
 
-def describe_frame(frame: Frame) -> str:
+def describe_frame(frame: ClusterFrame) -> str:
     """Return a short text description of a frame."""
     name = FrameKind(frame.kind).name
     match frame.kind:
         case FrameKind.HELLO:
-            hello = Hello.decode(frame.body)
+            hello = HelloMessage.decode(frame.body)
             return (
                 f"{name} {hello.epoch_of_received_changes}.{hello.received_change_position}"
                 + " with places" * hello.supports_gateway_quotas
             )
         case FrameKind.WELCOME:
-            welcome = Welcome.decode(frame.body)
+            welcome = WelcomeMessage.decode(frame.body)
             return (
                 f"{name} {welcome.change_stream_start_position}"
                 + " resumed" * welcome.is_replication_resumed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.frames import Frame, decode_frame, encode_frame
+from proxy.cluster.frames import ClusterFrame, decode_frame, encode_frame
 from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
@@ -14,10 +14,10 @@ from tests.support.cluster.simulated_store import DESTINATIONS, MemoryStore
 from tests.support.cluster.simulated_trunk import SimulatedQuotas
 
 WALL = 1_700_000_000_000
-FrameFilter = Callable[[int, int, Frame], bool]
+FrameFilter = Callable[[int, int, ClusterFrame], bool]
 
 
-def deliver_all(source: int, target: int, frame: Frame) -> bool:
+def deliver_all(source: int, target: int, frame: ClusterFrame) -> bool:
     return True
 
 
@@ -31,7 +31,7 @@ class ManualCluster:
         self.stores: dict[int, MemoryStore] = {}
         self.clusters: dict[int, Cluster] = {}
         self.quotas: dict[int, SimulatedQuotas] = {}  # only for nodes with channel limits
-        self.frames: list[tuple[int, int, Frame]] = []
+        self.frames: list[tuple[int, int, ClusterFrame]] = []
         self.frame_filter: FrameFilter = deliver_all
         self.epochs = dict.fromkeys(self.numbers, 0)
         self.skew_ms = dict.fromkeys(self.numbers, 0)
@@ -82,7 +82,7 @@ class ManualCluster:
         self, kind: FrameKind, source: int, target: int, body: bytes, sequence: int = 0
     ) -> None:
         """Inject a frame into `target` as if `source` had sent it."""
-        frame = Frame(kind, 1, source, target, self.epochs[source], sequence, body)
+        frame = ClusterFrame(kind, 1, source, target, self.epochs[source], sequence, body)
         self.clusters[target].on_frame(encode_frame(frame), self.now, self.wall(target))
 
     def wall(self, number: int) -> int:
@@ -103,5 +103,5 @@ class ManualCluster:
     def has_record(self, number: int, key: bytes) -> bool:
         return (DESTINATIONS, key) in self.stores[number].records
 
-    def sent(self, kind: FrameKind, source: int = 0) -> list[Frame]:
+    def sent(self, kind: FrameKind, source: int = 0) -> list[ClusterFrame]:
         return [f for s, _, f in self.frames if f.kind == kind and source in (0, s)]

@@ -7,15 +7,15 @@ from typing import Any
 from proxy.cluster.digests import CHECKSUM_BUCKET_COUNT
 from proxy.cluster.messages import (
     ClusterHeartbeat,
-    Hello,
+    HelloMessage,
     ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     SnapshotEnd,
     SnapshotRequest,
-    Welcome,
+    WelcomeMessage,
 )
-from proxy.cluster.quota_division import ChannelDemand
+from proxy.cluster.quota_division import NodeChannelUsage
 from proxy.cluster.quota_messages import (
     GatewayQuotaReport,
     QuotaAssignment,
@@ -27,8 +27,8 @@ HEARTBEAT = ClusterHeartbeat(
     17, 11, 2**64 - 1, 5, True, False, 2, True, ((2, True), (3, False)), (("vip", 1 << 60, 3),)
 )
 MESSAGES: list[Any] = [
-    Hello(1, 2, 3, 4, (1, 2), b"mark of a secret"),
-    Welcome(9, 10, True),
+    HelloMessage(1, 2, 3, 4, (1, 2), b"mark of a secret"),
+    WelcomeMessage(9, 10, True),
     ReplicationAck(7, 32, True, False),
     SnapshotRequest(4, bytes(range(256)) * (8 * CHECKSUM_BUCKET_COUNT // 256)),
     SnapshotEnd(1, 2, 2**64 - 1),
@@ -36,7 +36,7 @@ MESSAGES: list[Any] = [
     HEARTBEAT,
     ProfileAndRateCountsReport(((1, b"trunk", 3), (2, b"", 2**40))),
     QuotaReportMessage(
-        1, 2**60, 3, 2, (GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1),)
+        1, 2**60, 3, 2, (GatewayQuotaReport(b"north", 4, 30, NodeChannelUsage(15, 14, 2), 1),)
     ),
     QuotaAssignmentMessage(3, (QuotaAssignment(b"north", 5, 16), QuotaAssignment(b"south", 1, 0))),
 ]

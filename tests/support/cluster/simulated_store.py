@@ -7,7 +7,7 @@ from collections.abc import Callable
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import ReplicatedRecord
 from proxy.cluster.merge import LastWriterWinsCodec
-from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs
+from proxy.cluster.store import CHANGES_LOST_SENTINEL, RecordExpiryCutoffs
 from proxy.dialog.replica import DialogCodec
 from proxy.registrar.replica import BindingsCodec
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
@@ -75,7 +75,7 @@ class MemoryStore:
         return 0
 
     def merge_peer_record(
-        self, table: int, key: bytes, body: bytes, cutoffs: ExpiryCutoffs
+        self, table: int, key: bytes, body: bytes, cutoffs: RecordExpiryCutoffs
     ) -> bytes | None:
         self.record_body_before_last_merge = self.records.get((table, key))
         merged = merge_peer_record(

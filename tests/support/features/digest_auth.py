@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from proxy.core.pending import TIMED_OUT, PendingResult
+from proxy.core.pending import TIMED_OUT, AsyncOperation
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
@@ -59,11 +59,11 @@ class Database:
         self.uri_row_owner = b""  # if set, `uri` rows are returned for this user instead
         self.failing_users: set[bytes] = set()  # user names whose query fails with an SQL error
         self.queries: list[tuple[bytes, list[bytes | None]]] = []
-        self.pending_queries: list[tuple[bytes, list[bytes | None], PendingResult]] = []
+        self.pending_queries: list[tuple[bytes, list[bytes | None], AsyncOperation]] = []
         self.is_down = False
         self.is_unresponsive = False
 
-    def query(self, kind: bytes, fields: list[bytes | None], pending: PendingResult) -> None:
+    def query(self, kind: bytes, fields: list[bytes | None], pending: AsyncOperation) -> None:
         self.queries.append((kind, fields))
         self.pending_queries.append((kind, fields, pending))
         if not self.is_unresponsive:

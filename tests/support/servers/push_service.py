@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from loadtests.phones.phone import WAIT_TIMEOUT_S
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 from tests.support.servers.stream_phone import StreamPhone
 
 TOPIC = "TEAM.org.example.voip"
@@ -26,12 +26,12 @@ class App(StreamPhone):
         self.send(self.build_request("REGISTER", headers=headers))
         early = []
         while data := self.receive_raw(WAIT_TIMEOUT_S):
-            if Packet(data).status == 200:
+            if ReceivedSipMessage(data).status == 200:
                 self.waiting.extend(early)
                 return data.decode()
             early.append(data)
         raise AssertionError(f"{self.user} has not been registered")
 
-    def expect_invite(self) -> Packet:
+    def expect_invite(self) -> ReceivedSipMessage:
         """Expect the INVITE, skipping a second 200 to a retransmitted REGISTER."""
         return self.expect(method="INVITE", skip=(100, 200))

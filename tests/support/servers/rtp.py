@@ -11,7 +11,7 @@ from contextlib import suppress
 from loadtests.machine.ports import free_port
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, EstablishedCallMessages, Phone
-from loadtests.phones.wire import Packet
+from loadtests.phones.wire import ReceivedSipMessage
 
 
 class RtpEndpoint:
@@ -33,7 +33,7 @@ class RtpEndpoint:
         text = SAMPLE_AUDIO_SDP.replace("23998", str(port))
         return text.replace("IP4 127.0.0.1", f"IP6 {host}") if ":" in host else text
 
-    def set_remote_from_sdp(self, message: Packet) -> None:
+    def set_remote_from_sdp(self, message: ReceivedSipMessage) -> None:
         """Take the remote media address from a message's SDP."""
         address = re.search(r"c=IN IP[46] (\S+)", message.body)
         port = re.search(r"m=audio (\d+)", message.body)

@@ -6,9 +6,9 @@ import json
 from typing import Any
 
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.party import Party
+from loadtests.phones.party import AutoReplyUserAgent
 from loadtests.phones.phone import Phone
-from loadtests.phones.wire import Dialog, Packet
+from loadtests.phones.wire import Dialog, ReceivedSipMessage
 from tests.support.servers.rtp import RtpEndpoint
 from workers.control.commands.b2b import SESSION_STATE_BRIDGED
 
@@ -29,7 +29,7 @@ def expect_history(server: Sipherd, subject: str, text: str) -> None:
     assert wait_until(lambda: text in history(), 20, 0.1), history()
 
 
-def expect_bridged(server: Sipherd, party: Party) -> None:
+def expect_bridged(server: Sipherd, party: AutoReplyUserAgent) -> None:
     """Wait until the transfer to a party is complete, including the transferor's BYE."""
 
     def states() -> list[int]:
@@ -43,7 +43,7 @@ def expect_bridged(server: Sipherd, party: Party) -> None:
     assert wait_until(lambda: states() == [SESSION_STATE_BRIDGED], 20, 0.1), states()
 
 
-def update_remote_media(rtp: RtpEndpoint, message: Packet) -> None:
+def update_remote_media(rtp: RtpEndpoint, message: ReceivedSipMessage) -> None:
     """Update the remote media address if the message has an SDP body."""
     if message.body:
         rtp.set_remote_from_sdp(message)

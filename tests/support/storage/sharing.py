@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from proxy.registrar.binding import LocationErrorCounts, decode
+from proxy.registrar.binding import LocationErrorCounts, decode_bindings
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import Registrar
 from proxy.shm.location_table import LocationTable
@@ -110,7 +110,7 @@ class Node:
         return {
             key.partition(b"@")[0].decode()
             for key, payload in records
-            if any(binding.is_live(now) for binding in decode(payload))
+            if any(binding.is_live(now) for binding in decode_bindings(payload))
         }
 
 

@@ -16,13 +16,13 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import ShardTable
 from proxy.sip.address import Address, address_from_sockaddr
-from proxy.streams.admission import ConnectionAdmission, StreamLimits
+from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.settings.certificates import TlsContexts
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
-from workers.streams.event_loop import StreamLoop
+from workers.streams.event_loop import ConnectionEventLoop
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.socket_calls import wait_epoll
 from workers.streams.worker_dispatch import WorkerDispatcher
@@ -129,7 +129,7 @@ class Harness:
         listener = StreamListener(
             FIRST_STREAM_LISTENER_ID, transport, Endpoint(host, self.port), sock
         )
-        limits = StreamLimits(
+        limits = ConnectionLimits(
             values.connections,
             values.per_source,
             values.handshakes,
@@ -141,7 +141,7 @@ class Harness:
             values.idle_seconds,
         )
         self.log = QuietLog()
-        self.loop = StreamLoop(
+        self.loop = ConnectionEventLoop(
             self.flows,
             self.mailbox,
             self.workers.delivery,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from workers.runtime.child import ChildProcessContext
 
 
@@ -13,4 +13,4 @@ def put(context: ChildProcessContext, key: bytes, *expires: int) -> None:
         binding.expires_at = at
         bindings.append(binding)
     earliest = min((at for at in expires if at), default=2**40)
-    context.tables.location.commit(key, 0, encode(bindings), earliest, len(bindings))
+    context.tables.location.commit(key, 0, encode_bindings(bindings), earliest, len(bindings))

@@ -12,7 +12,7 @@ from workers.runtime.child import ConfigReloadApplier
 from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
 from workers.settings.sections import Config
 from workers.supervisor.process import ReloadUpgradeScheduler
-from workers.supervisor.slots import NO_DEADLINE, ChildSlot, ProcessExit
+from workers.supervisor.slots import NO_DEADLINE, ChildProcessSlot, ProcessExit
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import LiveUpgradeHistory
 
@@ -138,9 +138,9 @@ class Process:
         self.commits += self.config is not OLD  # the new configuration must already be in place
 
     def poll(self) -> None:
-        self.applier.prepare_or_apply_pending_reload(self)  # type: ignore[arg-type]
+        self.applier.process_pending_reload(self)  # type: ignore[arg-type]
 
 
-def slot(row: int) -> ChildSlot:
+def slot(row: int) -> ChildProcessSlot:
     spec = SimpleNamespace(process_title=lambda index: f"process {row}")
-    return ChildSlot(spec, 0, row, program_number=1, pid=row)  # type: ignore[arg-type]
+    return ChildProcessSlot(spec, 0, row, program_number=1, pid=row)  # type: ignore[arg-type]

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from proxy.api.periodic_tasks import PeriodicJobs
-from proxy.api.server import Server, Task, every
-from proxy.core.pending import PendingResult
+from proxy.api.server import PolicyBackgroundTask, Server, every
+from proxy.core.pending import AsyncOperation
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
@@ -34,7 +34,7 @@ def run(kit: PolicyKit, work: Callable[[Server], Awaitable[object]]) -> list[obj
     async def run_and_store(server: Server) -> None:
         results.append(await work(server))
 
-    Task(kit.world.worker).start(run_and_store)
+    PolicyBackgroundTask(kit.world.worker).start(run_and_store)
     return results
 
 
@@ -78,7 +78,7 @@ def test_server_lookup_includes_phones_that_do_not_allow_invite(kit):
     bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
     kit.world.core.policy = policies.with_registrar(policies.no_response)
     kit.world.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
-    assert len(Task(kit.world.worker).lookup("sip:bob@example.com")) == 1
+    assert len(PolicyBackgroundTask(kit.world.worker).lookup("sip:bob@example.com")) == 1
 
 
 def test_server_log_lines_have_no_call_id(kit):
@@ -90,7 +90,7 @@ def test_server_log_lines_have_no_call_id(kit):
 
 
 def test_two_tasks_cannot_await_same_pending(kit):
-    shared = PendingResult()
+    shared = AsyncOperation()
     kit.world.worker.pending_policy_operations.try_add_with_timeout(shared, 2.0, kit.world.now)
 
     async def work(server: Server) -> object:
@@ -104,7 +104,7 @@ def test_two_tasks_cannot_await_same_pending(kit):
 
 def test_awaiting_unstarted_pending_is_an_error(kit):
     async def work(server: Server) -> object:
-        return await PendingResult()
+        return await AsyncOperation()
 
     assert run(kit, work) == []
     assert "an object that sipherd cannot complete" in kit.log[-1]

@@ -17,7 +17,7 @@ from proxy.cluster.frames import FRAME_HEADER_BYTES, decode_frame
 from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings, make_secret_fingerprint
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
@@ -71,7 +71,7 @@ class Recorder(ManualCluster):
                 b"<sip:edge.example.com;lr>",
                 500,
             )
-        self.commit(LOCATION, user + b"@example.com", encode([binding]))
+        self.commit(LOCATION, user + b"@example.com", encode_bindings([binding]))
 
     def call(self, key: bytes, choices: tuple[float, ...]) -> None:
         body = None

@@ -7,11 +7,11 @@ from zlib import crc32
 from proxy.cluster.backlog import decode_backlog_entries
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.cluster.frames import Frame, ReplicatedRecord, decode_records
+from proxy.cluster.frames import ClusterFrame, ReplicatedRecord, decode_records
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 from proxy.limits import bounds
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.layout import FORMAT_VERSION_WITHOUT_STRINGS
 from tests.support.cluster.manual_cluster import ManualCluster
 from tests.support.cluster.simulated_store import CODECS, DESTINATIONS, LOCATION
@@ -57,7 +57,7 @@ def phone(version: int, call_id: bytes = b"c") -> bytes:
     """Return a location record with one binding."""
     binding = Binding(b"sip:alice@192.0.2.1", call_id, 1)
     binding.replication_version, binding.origin_node = version, 1
-    return encode([binding])
+    return encode_bindings([binding])
 
 
 def test_new_changes_are_encoded_in_order_and_logged():
@@ -163,13 +163,13 @@ def refresh(
     """Simulate a REGISTER at `node` and return the resulting record."""
     binding = Binding(b"sip:%b@192.0.2.1" % user, call_id, pair.now + 1)
     binding.replication_version, binding.origin_node = pair.wall(node) << 16, node
-    record = encode([binding])
+    record = encode_bindings([binding])
     pair.stores[node].commit(LOCATION, user, record, "edge")
     pair.run(10)
     return record
 
 
-def delta_flags(frames: list[Frame]) -> list[bool]:
+def delta_flags(frames: list[ClusterFrame]) -> list[bool]:
     """Return, for each record in the frames, whether it was a delta."""
     return [
         body[0] == FORMAT_VERSION_WITHOUT_STRINGS
@@ -204,9 +204,9 @@ def test_concurrent_registrations_of_one_aor_reach_all_nodes():
     trio.run(7_000)
     binding.replication_version, binding.origin_node = trio.wall(1) << 16, 1
 
-    def register_first(source: int, target: int, frame: Frame) -> bool:
+    def register_first(source: int, target: int, frame: ClusterFrame) -> bool:
         if (frame.kind, target) == (FrameKind.DATA, 1) and binding.origin_node:
-            trio.stores[1].commit(LOCATION, ALICE, encode([binding]), "edge")
+            trio.stores[1].commit(LOCATION, ALICE, encode_bindings([binding]), "edge")
             binding.origin_node = 0
         return True
 
@@ -214,7 +214,7 @@ def test_concurrent_registrations_of_one_aor_reach_all_nodes():
     refresh(trio, 2)
     trio.run(100)
     for node in (1, 2, 3):
-        assert len(decode(stored_record(trio, node))) == 2
+        assert len(decode_bindings(stored_record(trio, node))) == 2
 
 
 def test_peer_without_the_strings_gets_full_records(pair):

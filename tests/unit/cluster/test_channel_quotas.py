@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 import pytest
 
-from proxy.cluster.frames import Frame, decode_frame, encode_frame
+from proxy.cluster.frames import ClusterFrame, decode_frame, encode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.quota_division import (
-    ChannelDemand,
+    NodeChannelUsage,
     compute_desired_quotas,
     compute_grantable_quotas,
 )
@@ -53,11 +53,11 @@ class Nodes(ManualCluster):
         self.boot(number, keep_tables=True)
 
 
-def lose(*kinds: FrameKind) -> Callable[[int, int, Frame], bool]:
+def lose(*kinds: FrameKind) -> Callable[[int, int, ClusterFrame], bool]:
     return lambda source, target, frame: frame.kind not in kinds
 
 
-def drop_all(source: int, target: int, frame: Frame) -> bool:
+def drop_all(source: int, target: int, frame: ClusterFrame) -> bool:
     return False
 
 
@@ -91,7 +91,7 @@ def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
     cluster = Nodes()
     cluster.run(SOON_MS, 50)
     entries = tuple(
-        GatewayQuotaReport(name, 0, 4, ChannelDemand(0, 0), 0) for name in (b"new", b"newer")
+        GatewayQuotaReport(name, 0, 4, NodeChannelUsage(0, 0), 0) for name in (b"new", b"newer")
     )
     session = cluster.clusters[2].quota_coordinator._session_id_with_leader
     report = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
@@ -251,7 +251,9 @@ def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
         QuotaReportMessage.decode(decode_frame(data).body)
         for _, _, data in cluster.clusters[2].drain_outbox()
     )
-    assert [gateway.channel_demand for gateway in report.gateway_reports] == [ChannelDemand(0, 1)]
+    assert [gateway.channel_demand for gateway in report.gateway_reports] == [
+        NodeChannelUsage(0, 1)
+    ]
 
 
 def test_report_of_the_latest_session_wins():
@@ -259,7 +261,7 @@ def test_report_of_the_latest_session_wins():
     cluster.run(SOON_MS, 50)
     for session, calls in ((9, 5), (8, 0)):
         entry = GatewayQuotaReport(
-            NORTH, 90 - 10 * session, CHANNELS, ChannelDemand(calls, calls), 0
+            NORTH, 90 - 10 * session, CHANNELS, NodeChannelUsage(calls, calls), 0
         )
         report = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
         cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, report.encode())
@@ -280,7 +282,9 @@ def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     assignments = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, CHANNELS)
     for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
         body = QuotaAssignmentMessage(session - ago, assignments).encode()
-        frame = Frame(FrameKind.QUOTA_ASSIGNMENT, 1, sender, 2, cluster.epochs[sender], 0, body)
+        frame = ClusterFrame(
+            FrameKind.QUOTA_ASSIGNMENT, 1, sender, 2, cluster.epochs[sender], 0, body
+        )
         cluster.clusters[2].on_frame(encode_frame(frame), cluster.now, cluster.wall(2))
         assert (cluster.north_quotas() != shares) == is_taken
 
@@ -412,7 +416,7 @@ def test_isolated_node_starts_with_an_equal_share(alone, part):
 
 
 def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
-    peer, one = PeerQuotaState(1), GatewayQuotaReport(NORTH, 3, 30, ChannelDemand(5, 4, 0), 0)
+    peer, one = PeerQuotaState(1), GatewayQuotaReport(NORTH, 3, 30, NodeChannelUsage(5, 4, 0), 0)
     assert peer.reserved_channels(NORTH) == 0
     peer.on_report(QuotaReportMessage(1, 7, 1, 2, (one,)))
     peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one,)))  # stale report
@@ -434,7 +438,7 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
             7,
             1,
             1,
-            (one._replace(last_assignment_serial=4, channel_demand=ChannelDemand(9, 4, 0)),),
+            (one._replace(last_assignment_serial=4, channel_demand=NodeChannelUsage(9, 4, 0)),),
         )
     )
     assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (False, 9)
@@ -444,18 +448,18 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
             7,
             1,
             1,
-            (one._replace(last_assignment_serial=5, channel_demand=ChannelDemand(2, 4, 0)),),
+            (one._replace(last_assignment_serial=5, channel_demand=NodeChannelUsage(2, 4, 0)),),
         )
     )
     assert peer.reserved_channels(NORTH) == 4, "only its calls count, not a completed assignment"
 
 
 def test_gateways_per_peer_are_limited():
-    peer, one = PeerQuotaState(1), GatewayQuotaReport(b"0", 3, 30, ChannelDemand(5, 4, 0), 0)
+    peer, one = PeerQuotaState(1), GatewayQuotaReport(b"0", 3, 30, NodeChannelUsage(5, 4, 0), 0)
     many = [one._replace(gateway_name=b"%d" % number) for number in range(MAX_GATEWAYS + 1)]
     peer.on_report(
         QuotaReportMessage(
-            1, 7, 1, len(many), (*many, one._replace(channel_demand=ChannelDemand(6, 4, 0)))
+            1, 7, 1, len(many), (*many, one._replace(channel_demand=NodeChannelUsage(6, 4, 0)))
         )
     )
     assert (
@@ -508,30 +512,34 @@ def test_node_without_gateways_takes_no_part(number):
 @pytest.mark.parametrize(
     ("channels", "needs", "shares"),
     [
-        (30, [ChannelDemand(0, 0), ChannelDemand(0, 0)], [15, 15]),
-        (31, [ChannelDemand(0, 0), ChannelDemand(16, 0), ChannelDemand(0, 0)], [10, 11, 10]),
+        (30, [NodeChannelUsage(0, 0), NodeChannelUsage(0, 0)], [15, 15]),
+        (
+            31,
+            [NodeChannelUsage(0, 0), NodeChannelUsage(16, 0), NodeChannelUsage(0, 0)],
+            [10, 11, 10],
+        ),
         # good enough: 16 and 14 would be even
-        (30, [ChannelDemand(15, 12), ChannelDemand(15, 9)], [15, 15]),
-        (30, [ChannelDemand(15, 15), ChannelDemand(15, 1)], [22, 8]),
+        (30, [NodeChannelUsage(15, 12), NodeChannelUsage(15, 9)], [15, 15]),
+        (30, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 1)], [22, 8]),
         # twice as many free channels is tolerated
-        (30, [ChannelDemand(15, 13), ChannelDemand(15, 9)], [15, 15]),
+        (30, [NodeChannelUsage(15, 13), NodeChannelUsage(15, 9)], [15, 15]),
         # it has channels for the calls it rejected
-        (30, [ChannelDemand(15, 11, 1), ChannelDemand(15, 9)], [15, 15]),
+        (30, [NodeChannelUsage(15, 11, 1), NodeChannelUsage(15, 9)], [15, 15]),
         # moving channels would gain nothing
-        (30, [ChannelDemand(15, 14, 5), ChannelDemand(15, 13, 5)], [15, 15]),
+        (30, [NodeChannelUsage(15, 14, 5), NodeChannelUsage(15, 13, 5)], [15, 15]),
         # no additional call would get a channel
-        (30, [ChannelDemand(10, 15), ChannelDemand(15, 15)], [10, 15]),
-        (9, [ChannelDemand(5, 5), ChannelDemand(5, 5)], [4, 4]),
+        (30, [NodeChannelUsage(10, 15), NodeChannelUsage(15, 15)], [10, 15]),
+        (9, [NodeChannelUsage(5, 5), NodeChannelUsage(5, 5)], [4, 4]),
         # a node that rejected calls has priority
-        (30, [ChannelDemand(15, 15, 9), ChannelDemand(15, 11)], [19, 11]),
+        (30, [NodeChannelUsage(15, 15, 9), NodeChannelUsage(15, 11)], [19, 11]),
         # it rejected more calls than it has free channels
-        (30, [ChannelDemand(15, 10, 9), ChannelDemand(15, 9)], [20, 10]),
-        (30, [ChannelDemand(29, 29), ChannelDemand(1, 0)], [29, 1]),
-        (30, [ChannelDemand(29, 29, 3), ChannelDemand(1, 0)], [30, 0]),
-        (30, [ChannelDemand(15, 15, 50), ChannelDemand(15, 15, 50)], [15, 15]),
-        (10, [ChannelDemand(15, 15), ChannelDemand(15, 5)], [7, 2]),  # the limit was lowered
-        (0, [ChannelDemand(0, 0), ChannelDemand(3, 0)], [0, 0]),
-        (1, [ChannelDemand(1, 0), ChannelDemand(0, 0, 1)], [0, 1]),
+        (30, [NodeChannelUsage(15, 10, 9), NodeChannelUsage(15, 9)], [20, 10]),
+        (30, [NodeChannelUsage(29, 29), NodeChannelUsage(1, 0)], [29, 1]),
+        (30, [NodeChannelUsage(29, 29, 3), NodeChannelUsage(1, 0)], [30, 0]),
+        (30, [NodeChannelUsage(15, 15, 50), NodeChannelUsage(15, 15, 50)], [15, 15]),
+        (10, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 5)], [7, 2]),  # the limit was lowered
+        (0, [NodeChannelUsage(0, 0), NodeChannelUsage(3, 0)], [0, 0]),
+        (1, [NodeChannelUsage(1, 0), NodeChannelUsage(0, 0, 1)], [0, 1]),
         (5, [], []),
     ],
 )
@@ -540,16 +548,25 @@ def test_channels_are_divided_by_demand(channels, needs, shares):
 
 
 def test_channels_still_held_by_others_are_not_assigned():
-    assert compute_grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(15, 1)]) == [15, 8]
-    assert compute_grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(8, 1)]) == [22, 8]
-    assert compute_grantable_quotas(10, [ChannelDemand(15, 15), ChannelDemand(15, 5)]) == [7, 2]
+    assert compute_grantable_quotas(30, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 1)]) == [
+        15,
+        8,
+    ]
+    assert compute_grantable_quotas(30, [NodeChannelUsage(15, 15), NodeChannelUsage(8, 1)]) == [
+        22,
+        8,
+    ]
+    assert compute_grantable_quotas(10, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 5)]) == [
+        7,
+        2,
+    ]
 
 
 def test_quotas_never_exceed_the_limit_for_random_demand():
     rng = random.Random(5)
     for _ in range(3_000):
         needs = [
-            ChannelDemand(rng.randrange(12), rng.randrange(12), rng.randrange(3))
+            NodeChannelUsage(rng.randrange(12), rng.randrange(12), rng.randrange(3))
             for _ in range(rng.randint(1, 5))
         ]
         channels = rng.randrange(50)

@@ -11,28 +11,33 @@ import pytest
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.digests import BUCKET_CHECKSUM_ARRAY_BYTES
-from proxy.cluster.frames import Frame, decode_frame, decode_records, encode_frame, encode_records
-from proxy.cluster.link import LinkState
+from proxy.cluster.frames import (
+    ClusterFrame,
+    decode_frame,
+    decode_records,
+    encode_frame,
+    encode_records,
+)
+from proxy.cluster.link import ReplicationLinkState
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
     FrameKind,
-    Hello,
+    HelloMessage,
     ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     SnapshotEnd,
     SnapshotRequest,
-    Welcome,
+    WelcomeMessage,
 )
 from proxy.cluster.peer_status import describe_peer_status
 from proxy.cluster.settings import ClusterTimers
 from proxy.cluster.status import replicated_tables_report
 from proxy.errors import TableFull
 from proxy.limits import bounds
-from proxy.registrar.binding import Binding
-from proxy.registrar.binding import encode as encode_bindings
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.record import binding_count
 from tests.support.cluster.manual_cluster import WALL, ManualCluster, deliver_all
 from tests.support.cluster.simulated_store import DESTINATIONS, LOCATION, NEWER_TABLE, MemoryStore
@@ -102,7 +107,7 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     joiner = pair.boot(2)
     genuine = joiner._frame_handlers[FrameKind.SNAPSHOT_END]
 
-    def altered(link: object, frame: Frame, now: int, wall: int) -> None:
+    def altered(link: object, frame: ClusterFrame, now: int, wall: int) -> None:
         end = SnapshotEnd.decode(frame.body)
         frame.body = end._replace(**{lie: getattr(end, lie) + 1}).encode()
         genuine(link, frame, now, wall)  # type: ignore[arg-type]
@@ -236,7 +241,7 @@ def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
     pair.frame_filter = deliver_all
     pair.inject_frame(FrameKind.HEARTBEAT, 1, 2, pair.sent(FrameKind.HEARTBEAT, 1)[-1].body)
     pair.run(1_000)
-    assert pair.clusters[2].link_by_peer[1].receiver.state == LinkState.FOLLOWING
+    assert pair.clusters[2].link_by_peer[1].receiver.state == ReplicationLinkState.FOLLOWING
 
 
 def test_frames_for_an_earlier_sync_request_are_ignored():
@@ -417,10 +422,13 @@ def test_only_the_welcome_for_the_latest_hello_is_accepted():
     receiver = pair.clusters[2].link_by_peer[1].receiver
     last = receiver.last_hello_id
     assert last > 1
-    for greeting, state in ((last - 1, LinkState.GREETING), (last, LinkState.CATCHING_UP)):
-        pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(greeting, 0, False).encode())
+    for greeting, state in (
+        (last - 1, ReplicationLinkState.GREETING),
+        (last, ReplicationLinkState.CATCHING_UP),
+    ):
+        pair.inject_frame(FrameKind.WELCOME, 1, 2, WelcomeMessage(greeting, 0, False).encode())
         assert receiver.state == state
-    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(last, 9, False).encode())
+    pair.inject_frame(FrameKind.WELCOME, 1, 2, WelcomeMessage(last, 9, False).encode())
     assert receiver.applied_change_position == 0, "the HELLO already has its WELCOME"
 
 
@@ -455,7 +463,7 @@ def test_frames_are_accepted_relayed_or_rejected_by_their_header(
     trio.run(1_000, 50)
     node = trio.clusters[1]
     bad, relayed = (node.outbox.counters[name] for name in ("bad_frames", "relayed"))
-    frame = Frame(
+    frame = ClusterFrame(
         kind,
         cluster,
         2,
@@ -686,7 +694,9 @@ def test_operations_apply_to_every_tag_and_peer():
 
 def test_rejected_peer_is_logged_once_a_minute():
     one, logged = ManualCluster().clusters[1], []
-    hello = encode_frame(Frame(FrameKind.HELLO, 1, 2, 1, 1, 0, Hello(1, 0, 0, 0, (1,)).encode()))
+    hello = encode_frame(
+        ClusterFrame(FrameKind.HELLO, 1, 2, 1, 1, 0, HelloMessage(1, 0, 0, 0, (1,)).encode())
+    )
     for now in (0, 59_999, 60_000):
         one.on_frame(hello, now, WALL + now)
         logged.append([event for event, _ in one.drain_log_events()])
@@ -729,8 +739,8 @@ def test_full_table_is_reported(pair):
 
 def test_nodes_with_different_tables_do_not_replicate(pair):
     link = pair.clusters[1].link_by_peer[2]
-    hello = Hello(1, 0, 0, 0, (1,)).encode()
-    frame = Frame(FrameKind.HELLO, 1, 2, 1, pair.epochs[2], 0, hello)
+    hello = HelloMessage(1, 0, 0, 0, (1,)).encode()
+    frame = ClusterFrame(FrameKind.HELLO, 1, 2, 1, pair.epochs[2], 0, hello)
     before = link.sender.sent_backlog_position
     pair.clusters[1].on_frame(encode_frame(frame), pair.now, WALL)
     assert link.replication_stall_reason == "it keeps the tables (1,) and we (1, 3)"
@@ -827,7 +837,7 @@ def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
     trio.frame_filter = lambda source, target, frame: {source, target} != {2, 3}
     trio.run(2_000, 50)
     one = trio.clusters[1]
-    one.on_frame(encode_frame(Frame(FrameKind.COUNTS, 7, 2, 3, 1, 0)), trio.now, WALL)
+    one.on_frame(encode_frame(ClusterFrame(FrameKind.COUNTS, 7, 2, 3, 1, 0)), trio.now, WALL)
     trio.put(1, b"call")
     one.tick(trio.now + 500, WALL)
     one.announce_shutdown()
@@ -848,7 +858,9 @@ def test_disabled_node_neither_accepts_nor_relays_frames():
     one.set_enabled(False)
     for target in (1, 3):
         one.on_frame(
-            encode_frame(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, report)), trio.now, WALL
+            encode_frame(ClusterFrame(FrameKind.COUNTS, 1, 2, target, 1, 99, report)),
+            trio.now,
+            WALL,
         )
     assert (
         one.drain_outbox(),
@@ -869,7 +881,7 @@ def test_cluster_honours_its_settings():
     assert [
         (link.next_hop_node_id, link.replication_stall_reason) for link in one.link_by_peer.values()
     ] == [(2, ""), (0, "")]
-    assert Hello.decode(trio.sent(FrameKind.HELLO)[0].body).replicated_tables == (1, 3)
+    assert HelloMessage.decode(trio.sent(FrameKind.HELLO)[0].body).replicated_tables == (1, 3)
     assert one.sharing_tags.get("vip").active_node == 0
     trio.skew_ms[2] = 300
     trio.run(500, 50)
@@ -882,9 +894,9 @@ def test_cluster_honours_its_settings():
 def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, position):
     pair.put(1, b"call")
     pair.run(20)
-    pair.inject_frame(FrameKind.HELLO, 2, 1, Hello(9, epoch, position, 0, (1, 3)).encode())
+    pair.inject_frame(FrameKind.HELLO, 2, 1, HelloMessage(9, epoch, position, 0, (1, 3)).encode())
     assert [decode_frame(data).body for _, _, data in pair.clusters[1].drain_outbox()] == [
-        Welcome(9, 1, False).encode()
+        WelcomeMessage(9, 1, False).encode()
     ]
     assert not pair.clusters[1].link_by_peer[2].supports_opensips_dialog_ids
 
@@ -964,11 +976,13 @@ def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
     pair.run(2_000, 100)
     pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_000, 50)
-    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
+    pair.inject_frame(FrameKind.WELCOME, 1, 2, WelcomeMessage(0, 9, False).encode())
     assert receiver.applied_change_position == 0, "no WELCOME has been accepted"
     cluster.set_table_replication(DESTINATIONS, True, pair.now)
-    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(receiver.last_hello_id, 0, True).encode())
-    assert receiver.state == LinkState.CATCHING_UP
+    pair.inject_frame(
+        FrameKind.WELCOME, 1, 2, WelcomeMessage(receiver.last_hello_id, 0, True).encode()
+    )
+    assert receiver.state == ReplicationLinkState.CATCHING_UP
 
 
 def test_sync_does_not_wait_for_an_unresponsive_peer():

@@ -16,13 +16,15 @@ def counts_after_report(*reports: tuple[int, int, int]) -> ClusterWideCounts:
     """
     counts = ClusterWideCounts(10_000)
     for epoch, sequence, count in reports:
-        counts.on_peer_counts(2, epoch, sequence, [(COUNT_KIND_DIALOG_PROFILE, b"a", count)], 0)
+        counts.on_counts_from_peer(
+            2, epoch, sequence, [(COUNT_KIND_DIALOG_PROFILE, b"a", count)], 0
+        )
     return counts
 
 
 def test_total_is_summed_over_nodes():
     counts = counts_after_report((1, 1, 3))
-    counts.on_peer_counts(
+    counts.on_counts_from_peer(
         3, 1, 1, [(COUNT_KIND_DIALOG_PROFILE, b"a", 4), (COUNT_KIND_RATE_LIMIT, b"a", 100)], 0
     )
     counts.set_local_count(COUNT_KIND_DIALOG_PROFILE, b"a", 1)
@@ -45,7 +47,7 @@ def test_newer_count_wins_regardless_of_arrival_order():
         == 5
     )
     counts = counts_after_report((1, 2, 5))
-    counts.on_peer_counts(
+    counts.on_counts_from_peer(
         2, 1, 1, [(COUNT_KIND_DIALOG_PROFILE, b"a", 3), (COUNT_KIND_DIALOG_PROFILE, b"b", 4)], 0
     )
     assert counts.drain_peer_count_updates(9, 0) == [
@@ -56,9 +58,9 @@ def test_newer_count_wins_regardless_of_arrival_order():
 
 def test_new_incarnation_starts_at_zero():
     counts = counts_after_report((1, 9, 5))
-    counts.on_peer_counts(2, 2, 1, [], 0)
+    counts.on_counts_from_peer(2, 2, 1, [], 0)
     assert counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, b"a", 0) == 0
-    counts.on_peer_counts(2, 1, 10, [(COUNT_KIND_DIALOG_PROFILE, b"a", 5)], 0)
+    counts.on_counts_from_peer(2, 1, 10, [(COUNT_KIND_DIALOG_PROFILE, b"a", 5)], 0)
     assert counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, b"a", 0) == 0
 
 
@@ -66,7 +68,7 @@ def test_count_expires_unless_refreshed():
     counts = counts_after_report((1, 1, 3))
     assert counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, b"a", 9_999) == 3
     assert counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, b"a", 10_000) == 0
-    counts.expire_peer_counts(10_000)
+    counts.expire_counts_from_peers(10_000)
     assert counts.count_from_peer(2, COUNT_KIND_DIALOG_PROFILE, b"a", 0) == 0
 
 
@@ -97,11 +99,11 @@ def test_changes_are_reported_once_and_all_counts_on_request():
 
 def test_changed_counts_are_delivered_before_refreshes():
     counts = ClusterWideCounts(10_000)
-    counts.on_peer_counts(
+    counts.on_counts_from_peer(
         2, 1, 1, [(COUNT_KIND_DIALOG_PROFILE, b"a", 1), (COUNT_KIND_DIALOG_PROFILE, b"b", 1)], 0
     )
     assert len(counts.drain_peer_count_updates(9, 0)) == 2
-    counts.on_peer_counts(
+    counts.on_counts_from_peer(
         2, 1, 2, [(COUNT_KIND_DIALOG_PROFILE, b"a", 1), (COUNT_KIND_DIALOG_PROFILE, b"b", 2)], 0
     )
     assert counts.drain_peer_count_updates(1, 0) == [(2, COUNT_KIND_DIALOG_PROFILE, b"b", 2)]
@@ -119,10 +121,10 @@ def test_counts_per_peer_are_limited():
         (COUNT_KIND_DIALOG_PROFILE, b"%d" % number, 1)
         for number in range(bounds.MAX_CLUSTER_COUNTERS_PER_NODE + 1)
     ]
-    assert counts.on_peer_counts(2, 1, 1, reports, 0) == 1
+    assert counts.on_counts_from_peer(2, 1, 1, reports, 0) == 1
     assert counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, reports[-1][1], 0) == 0
     assert (
-        counts.on_peer_counts(
+        counts.on_counts_from_peer(
             2,
             1,
             2,
@@ -148,14 +150,14 @@ def test_a_node_can_be_dropped():
 def test_disabled_count_kind_is_neither_sent_nor_accepted():
     counts = ClusterWideCounts(10_000)
     counts.set_local_count(COUNT_KIND_RATE_LIMIT, b"a", 5)
-    counts.on_peer_counts(
+    counts.on_counts_from_peer(
         2, 1, 1, [(COUNT_KIND_RATE_LIMIT, b"a", 3), (COUNT_KIND_DIALOG_PROFILE, b"b", 4)], 0
     )
     counts.drain_changed_counts()
     counts.set_exchange_enabled(COUNT_KIND_RATE_LIMIT, False)
     assert counts.drain_changed_counts() == [(COUNT_KIND_RATE_LIMIT, b"a", 0)]
     counts.set_local_count(COUNT_KIND_RATE_LIMIT, b"a", 7)
-    counts.on_peer_counts(
+    counts.on_counts_from_peer(
         2, 1, 2, [(COUNT_KIND_RATE_LIMIT, b"a", 9), (COUNT_KIND_DIALOG_PROFILE, b"c", 6)], 0
     )
     assert counts.cluster_total(COUNT_KIND_RATE_LIMIT, b"a", 0) == 0
@@ -165,7 +167,7 @@ def test_disabled_count_kind_is_neither_sent_nor_accepted():
     ]
     counts.set_exchange_enabled(COUNT_KIND_RATE_LIMIT, True)
     counts.set_local_count(COUNT_KIND_RATE_LIMIT, b"a", 7)
-    counts.on_peer_counts(2, 1, 3, [(COUNT_KIND_RATE_LIMIT, b"a", 9)], 0)
+    counts.on_counts_from_peer(2, 1, 3, [(COUNT_KIND_RATE_LIMIT, b"a", 9)], 0)
     assert counts.cluster_total(COUNT_KIND_RATE_LIMIT, b"a", 0) == 16
 
 
@@ -175,10 +177,10 @@ def test_ended_counts_are_reported_as_zero_for_every_node_and_name(is_off):
     for name in names:
         counts.set_local_count(COUNT_KIND_RATE_LIMIT, name, 5)
         for node in (2, 3):
-            counts.on_peer_counts(node, 1, 1, [(COUNT_KIND_RATE_LIMIT, name, 1)], 0)
+            counts.on_counts_from_peer(node, 1, 1, [(COUNT_KIND_RATE_LIMIT, name, 1)], 0)
     counts.drain_peer_count_updates(9, 0)
     counts.set_exchange_enabled(COUNT_KIND_RATE_LIMIT, not is_off)
-    counts.expire_peer_counts(0 if is_off else 10_000)
+    counts.expire_counts_from_peers(0 if is_off else 10_000)
     assert counts.drain_peer_count_updates(9, 0) == [
         (node, COUNT_KIND_RATE_LIMIT, name, 0) for node in (2, 3) for name in names
     ]

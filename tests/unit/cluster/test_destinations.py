@@ -21,7 +21,7 @@ from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import decode_records
 from proxy.cluster.merge import encode_tombstone
 from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT
-from proxy.cluster.store import ExpiryCutoffs
+from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.errors import TableFull
 from proxy.limits import bounds
 from proxy.shm.changes import TableChangeRing
@@ -34,7 +34,7 @@ from workers.clusterer.store import ReplicatedTableStore
 NORTH = b"berlin\0north"
 UP, DOWN = b"\0", b"\1no answer"
 NOW = 1_700_000_000_000
-AT_ONCE = ExpiryCutoffs(1, 0, 0, 0)
+AT_ONCE = RecordExpiryCutoffs(1, 0, 0, 0)
 
 
 class Side:

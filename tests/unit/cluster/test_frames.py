@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from proxy.cluster.frames import (
     FRAME_HEADER_BYTES,
-    Frame,
+    ClusterFrame,
     decode_frame,
     decode_records,
     encode_frame,
@@ -19,12 +19,12 @@ from proxy.cluster.frames import (
 )
 from proxy.cluster.messages import (
     ClusterHeartbeat,
-    Hello,
+    HelloMessage,
     ProfileAndRateCountsReport,
     SnapshotRequest,
     decode_snapshot_request_id,
 )
-from proxy.cluster.quota_division import ChannelDemand
+from proxy.cluster.quota_division import NodeChannelUsage
 from proxy.cluster.quota_messages import (
     GatewayQuotaReport,
     QuotaAssignment,
@@ -51,7 +51,7 @@ RECORDS = st.lists(
 )
 
 
-def values(frame: Frame) -> list[object]:
+def values(frame: ClusterFrame) -> list[object]:
     return [getattr(frame, name) for name in FIELDS]
 
 
@@ -69,14 +69,14 @@ def with_checksum(data: bytearray) -> bytes:
     body=st.binary(max_size=300),
 )
 def test_frame_round_trips(kind, ids, epoch, sequence, body):
-    frame = Frame(kind, *ids, epoch, sequence, body, 1)
+    frame = ClusterFrame(kind, *ids, epoch, sequence, body, 1)
     assert values(decode_frame(encode_frame(frame))) == values(frame)
     assert encode_frame(frame, crc32(body)) == encode_frame(frame)
 
 
 @given(offset=st.integers(0, FRAME_HEADER_BYTES + 49), change=st.integers(1, 255))
 def test_single_corrupt_byte_is_detected(offset, change):
-    data = bytearray(encode_frame(Frame(3, 1, 1, 2, 9, 17, b"x" * 50)))
+    data = bytearray(encode_frame(ClusterFrame(3, 1, 1, 2, 9, 17, b"x" * 50)))
     data[offset] ^= change
     with pytest.raises(BadClusterFrame):
         decode_frame(bytes(data))
@@ -89,7 +89,7 @@ def test_random_bytes_are_rejected(data):
 
 
 def test_frame_with_the_wrong_length_is_rejected():
-    data = encode_frame(Frame(3, 1, 1, 2, 9, 17, b"body"))
+    data = encode_frame(ClusterFrame(3, 1, 1, 2, 9, 17, b"body"))
     for wrong in (data[:-1], data + b"x", data[:FRAME_HEADER_BYTES], data[:10], b""):
         with pytest.raises(BadClusterFrame):
             decode_frame(wrong)
@@ -98,15 +98,15 @@ def test_frame_with_the_wrong_length_is_rejected():
 def test_oversized_frame_is_rejected():
     max_body_bytes = bounds.MAX_CLUSTER_FRAME_BYTES - FRAME_HEADER_BYTES
     assert (
-        len(decode_frame(encode_frame(Frame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes)))).body)
+        len(decode_frame(encode_frame(ClusterFrame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes)))).body)
         == max_body_bytes
     )
     with pytest.raises(BadClusterFrame, match="invalid frame"):
-        decode_frame(encode_frame(Frame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes + 1))))
+        decode_frame(encode_frame(ClusterFrame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes + 1))))
 
 
 def test_a_longer_header_of_a_later_version_is_skipped():
-    data = bytearray(encode_frame(Frame(3, 1, 1, 2, 9, 17, b"body")))
+    data = bytearray(encode_frame(ClusterFrame(3, 1, 1, 2, 9, 17, b"body")))
     data[2] = 2
     data[4] = FRAME_HEADER_BYTES + 8
     later = with_checksum(data)
@@ -119,7 +119,7 @@ def test_a_longer_header_of_a_later_version_is_skipped():
 @pytest.mark.parametrize(("sender", "epoch"), [(0, 9), (1, 0)])
 def test_frame_without_sender_or_epoch_is_rejected(sender, epoch):
     with pytest.raises(BadClusterFrame, match="has no sender"):
-        decode_frame(encode_frame(Frame(3, 1, sender, 2, epoch, 17)))
+        decode_frame(encode_frame(ClusterFrame(3, 1, sender, 2, epoch, 17)))
 
 
 @given(head=st.binary(max_size=16), records=RECORDS)
@@ -188,7 +188,7 @@ def test_message_round_trips_and_ignores_extra_fields(message):
 def test_truncated_message_is_rejected(message):
     body = message.encode()
     for end in range(0, len(body), 1 + len(body) // 200):
-        if isinstance(message, Hello) and len(body) - end in (
+        if isinstance(message, HelloMessage) and len(body) - end in (
             len(message.node_secret_fingerprint) + 3,
             3,
             2,
@@ -203,22 +203,28 @@ def test_truncated_message_is_rejected(message):
 
 
 def test_hello_of_an_earlier_version_has_no_secret_fingerprint():
-    hello = Hello(1, 2, 3, 4, (1, 2), supports_opensips_dialog_ids=False)
-    assert Hello.decode(hello.encode()) == hello
+    hello = HelloMessage(1, 2, 3, 4, (1, 2), supports_opensips_dialog_ids=False)
+    assert HelloMessage.decode(hello.encode()) == hello
 
 
 def test_hello_capabilities_default_to_off_for_earlier_versions():
-    hello = Hello(1, 2, 3, 4, (1, 2), b"mark of a secret")
-    assert Hello.decode(hello.encode()).supports_opensips_dialog_ids
-    assert not Hello.decode(hello.encode()[:-3]).supports_opensips_dialog_ids
-    assert Hello.decode(
+    hello = HelloMessage(1, 2, 3, 4, (1, 2), b"mark of a secret")
+    assert HelloMessage.decode(hello.encode()).supports_opensips_dialog_ids
+    assert not HelloMessage.decode(hello.encode()[:-3]).supports_opensips_dialog_ids
+    assert HelloMessage.decode(
         hello._replace(supports_gateway_quotas=True).encode()
     ).supports_gateway_quotas
-    assert not Hello.decode(
+    assert not HelloMessage.decode(
         hello._replace(supports_gateway_quotas=True).encode()[:-2]
     ).supports_gateway_quotas
-    assert Hello.decode(hello._replace(optional_tables=(4, 5)).encode()).optional_tables == (4, 5)
-    assert Hello.decode(hello._replace(optional_tables=(4, 5)).encode()[:-3]).optional_tables == ()
+    assert HelloMessage.decode(hello._replace(optional_tables=(4, 5)).encode()).optional_tables == (
+        4,
+        5,
+    )
+    assert (
+        HelloMessage.decode(hello._replace(optional_tables=(4, 5)).encode()[:-3]).optional_tables
+        == ()
+    )
 
 
 def test_sync_request_with_another_bucket_count_is_rejected():
@@ -267,7 +273,7 @@ def test_counts_frame_size_limit():
 
 
 def test_channel_quota_frame_size_limits():
-    one = GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1)
+    one = GatewayQuotaReport(b"north", 4, 30, NodeChannelUsage(15, 14, 2), 1)
     largest = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.MAX_CLUSTER_COUNTERS_PER_FRAME)
     assignments = QuotaAssignmentMessage(
         3, (QuotaAssignment(b"north", 5, 16),) * bounds.MAX_CLUSTER_COUNTERS_PER_FRAME

@@ -9,55 +9,73 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.cluster.backlog import ReplicationBacklog, encode_backlog_entry
-from proxy.cluster.link import LINK_TRANSITIONS, LinkEvent, LinkReceiver, LinkSender, LinkState
+from proxy.cluster.link import (
+    LINK_TRANSITIONS,
+    ReplicationLinkEvent,
+    ReplicationLinkState,
+    ReplicationReceiver,
+    ReplicationSender,
+)
 from proxy.cluster.settings import ClusterTimers
 
 TIMERS = ClusterTimers()
 
 
 def test_state_table_covers_every_state_and_event():
-    assert set(LINK_TRANSITIONS) == set(LinkState)
+    assert set(LINK_TRANSITIONS) == set(ReplicationLinkState)
     for row in LINK_TRANSITIONS.values():
-        assert len(row) == len(LinkEvent)
+        assert len(row) == len(ReplicationLinkEvent)
 
 
-@pytest.mark.parametrize("state", LinkState)
+@pytest.mark.parametrize("state", ReplicationLinkState)
 def test_lost_peer_is_down_and_restarted_peer_needs_a_handshake(state):
-    assert LINK_TRANSITIONS[state][LinkEvent.PEER_UNREACHABLE] == LinkState.DOWN
-    assert LINK_TRANSITIONS[state][LinkEvent.PEER_RESTARTED] in (LinkState.DOWN, LinkState.GREETING)
+    assert (
+        LINK_TRANSITIONS[state][ReplicationLinkEvent.PEER_UNREACHABLE] == ReplicationLinkState.DOWN
+    )
+    assert LINK_TRANSITIONS[state][ReplicationLinkEvent.PEER_RESTARTED] in (
+        ReplicationLinkState.DOWN,
+        ReplicationLinkState.GREETING,
+    )
 
 
 def test_only_resume_or_comparison_leads_to_following():
     transitions = {
         (state, event)
-        for state in LinkState
-        for event in LinkEvent
-        if LINK_TRANSITIONS[state][event] == LinkState.FOLLOWING and state != LinkState.FOLLOWING
+        for state in ReplicationLinkState
+        for event in ReplicationLinkEvent
+        if LINK_TRANSITIONS[state][event] == ReplicationLinkState.FOLLOWING
+        and state != ReplicationLinkState.FOLLOWING
     }
     assert transitions == {
-        (LinkState.GREETING, LinkEvent.REPLICATION_RESUMED),
-        (LinkState.CATCHING_UP, LinkEvent.SNAPSHOT_COMPLETED),
+        (ReplicationLinkState.GREETING, ReplicationLinkEvent.REPLICATION_RESUMED),
+        (ReplicationLinkState.CATCHING_UP, ReplicationLinkEvent.SNAPSHOT_COMPLETED),
     }
 
 
 def test_complete_stream_is_resumable_until_a_change_is_missed():
-    receiver = LinkReceiver()
-    for event in (LinkEvent.PEER_REACHABLE, LinkEvent.REPLICATION_NOT_RESUMED):
-        receiver.handle_event(event)
-    assert not receiver.can_resume_replication
-    receiver.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
-    receiver.handle_event(LinkEvent.PEER_UNREACHABLE)
-    assert receiver.can_resume_replication
+    receiver = ReplicationReceiver()
     for event in (
-        LinkEvent.PEER_REACHABLE,
-        LinkEvent.REPLICATION_RESUMED,
-        LinkEvent.CHANGES_MISSED,
-        LinkEvent.PEER_UNREACHABLE,
+        ReplicationLinkEvent.PEER_REACHABLE,
+        ReplicationLinkEvent.REPLICATION_NOT_RESUMED,
     ):
         receiver.handle_event(event)
     assert not receiver.can_resume_replication
-    for event in (LinkEvent.PEER_RESTARTED, LinkEvent.REPLICATION_NOT_RESUMED):
-        receiver.state, receiver.can_resume_replication = LinkState.GREETING, True
+    receiver.handle_event(ReplicationLinkEvent.SNAPSHOT_COMPLETED)
+    receiver.handle_event(ReplicationLinkEvent.PEER_UNREACHABLE)
+    assert receiver.can_resume_replication
+    for event in (
+        ReplicationLinkEvent.PEER_REACHABLE,
+        ReplicationLinkEvent.REPLICATION_RESUMED,
+        ReplicationLinkEvent.CHANGES_MISSED,
+        ReplicationLinkEvent.PEER_UNREACHABLE,
+    ):
+        receiver.handle_event(event)
+    assert not receiver.can_resume_replication
+    for event in (
+        ReplicationLinkEvent.PEER_RESTARTED,
+        ReplicationLinkEvent.REPLICATION_NOT_RESUMED,
+    ):
+        receiver.state, receiver.can_resume_replication = ReplicationLinkState.GREETING, True
         receiver.handle_event(event)
         assert not receiver.can_resume_replication
 
@@ -67,13 +85,13 @@ def test_complete_stream_is_resumable_until_a_change_is_missed():
     [(10, 12, 1), (8, 12, 1), (8, 10, 0), (3, 5, 0), (11, 12, -1), (10, 10, 0), (10, 9, -1)],
 )
 def test_batch_is_classified_as_next_duplicate_or_early(after, upto, verdict):
-    receiver = LinkReceiver()
+    receiver = ReplicationReceiver()
     receiver.applied_change_position = 10
     assert receiver.check_batch_order(after, upto) == verdict
 
 
-def started_sender(window: int = 2) -> LinkSender:
-    sender = LinkSender(TIMERS, window)
+def started_sender(window: int = 2) -> ReplicationSender:
+    sender = ReplicationSender(TIMERS, window)
     sender.start_sending(0, 0)
     return sender
 

@@ -201,7 +201,7 @@ def test_cluster_status_reports_problems():
         3, cluster=7, tables=(3,), optional_tables=(1,), secret_fingerprint=b"the same on all."
     )
     trio.frame_filter = lambda source, target, frame: {source, target} != {1, 2}
-    trio.clusters[2].anti_entropy.mark_local_replica_complete("")
+    trio.clusters[2].anti_entropy.mark_initial_sync_complete("")
     assert trio.clusters[2].anti_entropy.describe_sync_state() == "synced"
     trio.run(2_500, 50)
     trio.put(1, b"gone", None)

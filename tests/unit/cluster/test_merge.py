@@ -11,7 +11,7 @@ from proxy.cluster.merge import (
     encode_tombstone,
     extract_record_payload,
 )
-from proxy.cluster.store import ExpiryCutoffs
+from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.versions.record_codec import merge_peer_record
 
 CODEC = LastWriterWinsCodec()
@@ -103,7 +103,7 @@ def test_old_tombstone_is_pruned():
 
 
 def test_expired_record_is_not_inserted_but_replaces_an_older_one():
-    cutoffs = ExpiryCutoffs(2, 200, 5, 0)
+    cutoffs = RecordExpiryCutoffs(2, 200, 5, 0)
     over = encode_live_record(7, 1, b"short", expires=100)
     assert merge_peer_record(CODEC, None, over, cutoffs) is None
     assert (

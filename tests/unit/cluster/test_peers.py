@@ -7,8 +7,8 @@ from zlib import crc32
 
 import pytest
 
-from proxy.cluster.frames import Frame, decode_frame, encode_frame, encode_records
-from proxy.cluster.link import LinkState
+from proxy.cluster.frames import ClusterFrame, decode_frame, encode_frame, encode_records
+from proxy.cluster.link import ReplicationLinkState
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
@@ -55,7 +55,7 @@ def state_of(pair: ManualCluster) -> list[object]:
     ]
 
 
-def hostile_frames(pair: ManualCluster) -> list[Frame]:
+def hostile_frames(pair: ManualCluster) -> list[ClusterFrame]:
     epoch = pair.epochs[1]
     good = (DESTINATIONS, b"key", b"\x01" + bytes(7) + b"\x01" + bytes(7))
 
@@ -67,7 +67,7 @@ def hostile_frames(pair: ManualCluster) -> list[Frame]:
             [*records],
         )
 
-    def frame(kind: int, body: bytes, sequence: int = 99, **other: int) -> Frame:
+    def frame(kind: int, body: bytes, sequence: int = 99, **other: int) -> ClusterFrame:
         to = {
             "cluster_id": 1,
             "sender_node_id": 1,
@@ -75,7 +75,7 @@ def hostile_frames(pair: ManualCluster) -> list[Frame]:
             "sender_start_epoch": epoch,
             **other,
         }
-        return Frame(kind, sequence=sequence, body=body, **to)
+        return ClusterFrame(kind, sequence=sequence, body=body, **to)
 
     return [
         frame(FrameKind.DATA, data(good, (77, b"key", b"unknown table"))),
@@ -143,7 +143,7 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
         cluster = pair.clusters[number]
         link = cluster.link_by_peer[peer]
         assert link.next_hop_node_id == peer, "the nodes reach each other directly"
-        assert link.receiver.state == LinkState.GREETING
+        assert link.receiver.state == ReplicationLinkState.GREETING
         assert not cluster.anti_entropy.is_synced()
         assert "its [node] secret differs from ours" in cluster.anti_entropy.describe_sync_state()
         text = f"node {peer}: its [node] secret differs from ours"
@@ -198,7 +198,10 @@ def test_recorded_stream_is_replayed_correctly(stream):
     assert player.play(frames[:-1]) == len(frames) - 1
     cluster = player.cluster
     receiver = cluster.link_by_peer[1].receiver
-    assert (receiver.state, cluster.anti_entropy.is_synced()) == (LinkState.FOLLOWING, True)
+    assert (receiver.state, cluster.anti_entropy.is_synced()) == (
+        ReplicationLinkState.FOLLOWING,
+        True,
+    )
     assert player.play(frames[-1:]) == 1
     assert not cluster.membership.is_peer_alive(1, player.now), "the peer has sent BYE"
     assert result(cluster) == came_of_it
@@ -228,14 +231,14 @@ def test_two_versions_share_a_cluster():
         == two.replication.checksums_of_records.root_digest
     )
     assert two.replication.checksums_of_records.live_record_count == 899
-    assert two.link_by_peer[1].receiver.state == LinkState.FOLLOWING
+    assert two.link_by_peer[1].receiver.state == ReplicationLinkState.FOLLOWING
     assert two.anti_entropy.is_synced()
     assert not two.outbox.counters["bad_frames"]
     assert two.outbox.counters["unknown_frames"] > 10
 
 
 def test_frame_of_a_later_version_is_decoded():
-    frame = Frame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4, b"body")
+    frame = ClusterFrame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4, b"body")
     read = decode_frame(with_extra_fields(encode_frame(frame)))
     assert (read.kind, read.sender_node_id, read.sender_start_epoch, read.sequence) == (
         FrameKind.HEARTBEAT,
@@ -247,7 +250,9 @@ def test_frame_of_a_later_version_is_decoded():
 
 
 def test_frame_version_zero_is_rejected():
-    data = bytearray(with_extra_fields(encode_frame(Frame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4))))
+    data = bytearray(
+        with_extra_fields(encode_frame(ClusterFrame(FrameKind.HEARTBEAT, 1, 1, 2, 3, 4)))
+    )
     data[2] = 0
     data[40:44] = crc32(bytes(data[:40])).to_bytes(4, "little")
     with pytest.raises(BadClusterFrame, match="version 0"):

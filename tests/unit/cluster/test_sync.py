@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from proxy.cluster.digests import BUCKET_CHECKSUM_ARRAY_BYTES
-from proxy.cluster.frames import Frame, ReplicatedRecord, encode_records
+from proxy.cluster.frames import ClusterFrame, ReplicatedRecord, encode_records
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
     SNAPSHOT_HEADER_STRUCT,
     FrameKind,
-    Hello,
+    HelloMessage,
     SnapshotAck,
     SnapshotEnd,
     SnapshotRequest,
@@ -67,7 +67,7 @@ class Scripted(ManualCluster):
         self.snapshot_frames: list[str] = []
         self.frame_filter = self.intercept
 
-    def intercept(self, source: int, target: int, frame: Frame) -> bool:
+    def intercept(self, source: int, target: int, frame: ClusterFrame) -> bool:
         is_kept = not FrameKind.SNAPSHOT_REQUEST <= frame.kind <= FrameKind.SNAPSHOT_ACK
         if source == 1 and not is_kept:
             self.snapshot_frames.append(f"{target} {describe_frame(frame)}")
@@ -169,7 +169,7 @@ def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
     nodes.clusters[1].resync_now(nodes.now)
     assert nodes.run_and_collect() == [f"{5 - busy} SNAPSHOT_REQUEST"]
     assert nodes.clusters[1].anti_entropy.describe_sync_state() == "comparing with node 2, 3"
-    nodes.inject_frame(FrameKind.HELLO, busy, 1, Hello(9, 0, 0, 0, (1,)).encode())
+    nodes.inject_frame(FrameKind.HELLO, busy, 1, HelloMessage(9, 0, 0, 0, (1,)).encode())
     problem = "it keeps the tables (1,) and we (1, 3)"
     assert (
         nodes.clusters[1].anti_entropy.describe_sync_state()

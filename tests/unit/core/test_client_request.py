@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import TCP, UDP
-from proxy.core.client_request import ClientRequest
+from proxy.core.client_request import UacRequest
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import (
@@ -42,7 +42,7 @@ class ClientScenario:
         self.world = World(directory)
         self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
         self.statuses: list[int] = []
-        self.request = ClientRequest(self.world.worker, method, b"x", build, self.statuses.append)
+        self.request = UacRequest(self.world.worker, method, b"x", build, self.statuses.append)
         self.received_methods: list[str] = []
 
     def send_to(self, uri: bytes = b"sip:192.0.2.2") -> None:
@@ -118,7 +118,7 @@ def test_each_2xx_gets_its_ack(tmp_path):
 def test_listener_determines_transport(tmp_path):
     world = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
     for socket, transport in ((b"", UDP), (b"192.0.2.100:5060;transport=tcp", TCP)):
-        client_request = ClientRequest(world.worker, "OPTIONS", b"x" + socket, build, print)
+        client_request = UacRequest(world.worker, "OPTIONS", b"x" + socket, build, print)
         client_request.send_to(b"sip:192.0.2.2:5060", socket)
         assert [datagram.to.transport for datagram in world.collect_sent_messages()] == [transport]
 
@@ -126,7 +126,7 @@ def test_listener_determines_transport(tmp_path):
 def test_cancel_uses_listener_of_its_invite(tmp_path):
     world = World(tmp_path, listeners=("192.0.2.100:5060", "192.0.2.100:5070"))
     bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
-    ClientRequest(world.worker, "INVITE", b"x", build, print).send_to(
+    UacRequest(world.worker, "INVITE", b"x", build, print).send_to(
         b"sip:192.0.2.2", b"192.0.2.100:5070"
     )
     bob.received.append(world.collect_sent_messages()[0].message)
@@ -138,7 +138,7 @@ def test_cancel_uses_listener_of_its_invite(tmp_path):
 
 def test_options_ping_over_tcp_uses_our_name_in_all_headers(tmp_path):
     world, uri = World(tmp_path, streams=("tcp:192.0.2.100:5060",)), b"sip:192.0.2.2;transport=tcp"
-    client_request = ClientRequest(
+    client_request = UacRequest(
         world.worker, "OPTIONS", b"x", partial(build_options_ping, uri, b"1@a"), print
     )
     client_request.send_to(uri, b"", b"sbc.example.net:5060")

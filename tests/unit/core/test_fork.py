@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from proxy.api.server import Task
+from proxy.api.server import PolicyBackgroundTask
 from proxy.core.branch import (
     address_after_nat_rebinding,
     best_response_index,
@@ -762,7 +762,7 @@ def test_call_leaves_profile_if_policy_fails_before_relay(tmp_path):
     policy = "request.join_profile('caller', 'alice'); raise KeyError"
     kit = with_policy(tmp_path, policy, profiles=["caller"])
     assert kit.request("INVITE", "sip:bob@example.com")[-1].message.status == 500
-    assert Task(kit.world.worker).profile_size("caller") == 0
+    assert PolicyBackgroundTask(kit.world.worker).profile_size("caller") == 0
 
 
 @pytest.mark.parametrize(
@@ -783,9 +783,9 @@ def test_call_joining_profile_after_relay_leaves_it_again(tmp_path, statement, s
     policy = f"outcome = request.relay(); request.join_profile('caller', 'alice'); {statement}"
     kit = with_policy(tmp_path, policy, profiles=["caller"])
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
-    assert Task(kit.world.worker).profile_size("caller") == 1
+    assert PolicyBackgroundTask(kit.world.worker).profile_size("caller") == 1
     kit.answer(invite, status), kit.hang_up()
-    assert Task(kit.world.worker).profile_size("caller") == 0
+    assert PolicyBackgroundTask(kit.world.worker).profile_size("caller") == 0
     ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
     assert kit.world.worker.dialog_tracker.get_dialog(key).record().end_code == code
 

@@ -8,10 +8,10 @@ from proxy.core.signing.name_token import (
     decode_from_to_token,
     encode_from_to_token,
 )
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.sip.uri import parse_uri
 
-SIGNER = Signer(b"sixteen bytes or more")
+SIGNER = BranchAndRouteSigner(b"sixteen bytes or more")
 NAMES = [b"<sip:+49301111@example.com>", b'"Anonymous" <sip:anonymous@anonymous.invalid>', b"", b""]
 
 
@@ -20,17 +20,19 @@ def test_names_token_is_readable_only_with_secret():
     assert parse_uri(b"sip:192.0.2.100;lr" + token).param(b"names")
     assert b"49301111" not in token
     assert decode_from_to_token(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
-    assert decode_from_to_token(Signer(b"another one of sixteen"), b"call", token) == []
+    assert (
+        decode_from_to_token(BranchAndRouteSigner(b"another one of sixteen"), b"call", token) == []
+    )
 
 
 def test_another_node_decrypts_any_bytes_for_same_call_only():
-    texts, node = [b"\xff\x80 <sip:a@b>"], Signer(b"sixteen bytes or more")
+    texts, node = [b"\xff\x80 <sip:a@b>"], BranchAndRouteSigner(b"sixteen bytes or more")
     token = encrypt_token(SIGNER, b"call", texts, True)
     assert [decrypt_token(node, call_id, token, True) for call_id in (b"call", b"")] == [texts, []]
 
 
 def test_token_cache_is_limited():
-    signer = Signer(b"sixteen bytes or more")
+    signer = BranchAndRouteSigner(b"sixteen bytes or more")
     signer.decrypted_token_cache.update(dict.fromkeys(range(16_383)))
     for call_id, size in ((b"one", 16_384), (b"another", 1)):
         encode_from_to_token(signer, call_id, NAMES)

@@ -13,8 +13,8 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.core.outcome import Outcome
-from proxy.core.pending import TIMED_OUT, PendingResult, rounded_timeout_s
+from proxy.core.outcome import RelayOutcome
+from proxy.core.pending import TIMED_OUT, AsyncOperation, rounded_timeout_s
 from proxy.features.lookups.http_lookup import (
     FAILURE_TEXT_BY_CODE,
     LOOKUP_OK,
@@ -61,14 +61,14 @@ def invite(number: int) -> bytes:
 
 
 class AwaitingPolicy:
-    """A policy that awaits a `PendingResult` and replies according to its result."""
+    """A policy that awaits an `AsyncOperation` and replies according to its result."""
 
     def __init__(self) -> None:
-        self.operations: list[PendingResult] = []
+        self.operations: list[AsyncOperation] = []
         self.results: list[object] = []
 
     async def __call__(self, request: Request) -> None:
-        pending = PendingResult()
+        pending = AsyncOperation()
         self.operations.append(pending)
         request.worker.pending_policy_operations.try_add_with_timeout(
             pending, 2.0, request.worker.now
@@ -115,7 +115,7 @@ def test_timeout_resumes_policy_with_timed_out_result(tmp_path):
 
 def test_result_may_arrive_before_await(tmp_path):
     async def policy(request: Request) -> None:
-        pending = PendingResult()
+        pending = AsyncOperation()
         request.worker.pending_policy_operations.try_add_with_timeout(
             pending, 1.0, request.worker.now
         )
@@ -139,10 +139,10 @@ def test_operations_over_limit_time_out_immediately(tmp_path):
 
 def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
     async def nobody(request: Request) -> None:
-        await PendingResult()
+        await AsyncOperation()
 
     async def another(request: Request) -> None:
-        await Outcome()
+        await RelayOutcome()
 
     for directory, policy in (("a", nobody), ("b", another)):
         (tmp_path / directory).mkdir()
@@ -154,7 +154,7 @@ def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
 
 def test_two_policies_cannot_await_same_pending(tmp_path):
     """The first policy would never be resumed."""
-    shared = PendingResult()
+    shared = AsyncOperation()
 
     async def policy(request: Request) -> None:
         if not shared.is_operation_running:

@@ -19,7 +19,7 @@ from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.message import parse
-from tests.support.calls.bench import register_target, relay_of, request, world
+from tests.support.calls.bench import forwarding_state_of, register_target, request, world
 from tests.support.calls.world import address
 
 TARGET = target_for(b"sip:bob@192.0.2.2:5060")
@@ -27,8 +27,8 @@ TARGET = target_for(b"sip:bob@192.0.2.2:5060")
 
 def test_forwarded_request_differs_only_where_required(tmp_path):
     message = request(headers="X-Odd:  Spaced \t,value |s: folded|x-odd: again", max_forwards="10")
-    relay = relay_of(world(tmp_path), message)
-    sent = relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)
+    forwarding = forwarding_state_of(world(tmp_path), message)
+    sent = forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)
     assert sent.startswith(
         b"INVITE sip:bob@192.0.2.2:5060 SIP/2.0\r\n"
         b"Via: SIP/2.0/UDP 192.0.2.100:5060;branch=z9hG4bKx\r\n"
@@ -51,10 +51,12 @@ def test_nated_contact_is_fixed_unless_policy_sets_another(
 ):
     for method in methods.split():
         message = request(method, headers="Contact: <sip:a@10.0.0.1>", to_tag="b")
-        relay = relay_of(world(tmp_path), message)
-        relay.header_changes().replace(b"Contact" if policy_contact else b"X-New", policy_contact)
-        relay.fix_contact_after_nat_change()
-        assert relay.header_changes().values_after_changes(b"Contact") == [
+        forwarding = forwarding_state_of(world(tmp_path), message)
+        forwarding.header_changes().replace(
+            b"Contact" if policy_contact else b"X-New", policy_contact
+        )
+        forwarding.fix_contact_after_nat_change()
+        assert forwarding.header_changes().values_after_changes(b"Contact") == [
             policy_contact or contact
         ]
 
@@ -67,76 +69,85 @@ def test_nated_contact_is_fixed_unless_policy_sets_another(
     ],
 )
 def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_caller, own, other):
-    relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b"))
-    relay.is_sent_by_caller, reach = from_caller, relay.source.hostport_with_uri_params
+    forwarding = forwarding_state_of(
+        world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b")
+    )
+    forwarding.is_sent_by_caller, reach = from_caller, forwarding.source.hostport_with_uri_params
     for side, is_rewritten in ((own, False), (other, True)):
-        relay.flow_tokens = flow_token(
-            relay.worker.branch_and_route_signer, side, b"c1", b"sip:a@10.0.0.1", reach
+        forwarding.flow_tokens = flow_token(
+            forwarding.worker.branch_and_route_signer, side, b"c1", b"sip:a@10.0.0.1", reach
         )
-        relay.fix_contact_after_nat_change()
-        assert (relay.pending_header_changes is not None) == is_rewritten
+        forwarding.fix_contact_after_nat_change()
+        assert (forwarding.pending_header_changes is not None) == is_rewritten
 
 
 def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
-    relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b"))
-    relay.flow_tokens = flow_token(
-        relay.worker.branch_and_route_signer,
+    forwarding = forwarding_state_of(
+        world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b")
+    )
+    forwarding.flow_tokens = flow_token(
+        forwarding.worker.branch_and_route_signer,
         CALLER_FLOW_TOKEN_PARAM,
         b"c1",
         b"sip:a@192.0.2.1",
         b"1.2.3.4:5",
     )
-    relay.flow_tokens += b";names=forged"
-    relay.fix_contact_after_nat_change()
-    relay.rewrite_in_dialog_from_to()
-    assert relay.pending_header_changes is None
+    forwarding.flow_tokens += b";names=forged"
+    forwarding.fix_contact_after_nat_change()
+    forwarding.rewrite_in_dialog_from_to()
+    assert forwarding.pending_header_changes is None
 
 
 def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
-    relay = relay_of(world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1)
+    forwarding = forwarding_state_of(
+        world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1
+    )
     sockets = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]
     listeners = [
-        relay.select_listener(target_for(TARGET.uri, b"", sock), relay.source) for sock in sockets
+        forwarding.select_listener(target_for(TARGET.uri, b"", sock), forwarding.source)
+        for sock in sockets
     ]
     assert listeners == [0, 1, 1]
-    relay.outgoing_listener = 0
-    assert relay.select_listener(target_for(TARGET.uri, b"", sockets[1]), relay.source) == 0, (
-        "the call's outgoing listener takes precedence"
-    )
+    forwarding.outgoing_listener = 0
+    assert (
+        forwarding.select_listener(target_for(TARGET.uri, b"", sockets[1]), forwarding.source) == 0
+    ), "the call's outgoing listener takes precedence"
 
 
 def test_address_literal_cache_is_limited(tmp_path):
-    relay = relay_of(world(tmp_path), request())
-    cache = relay.worker.ip_literal_address_cache
+    forwarding = forwarding_state_of(world(tmp_path), request())
+    cache = forwarding.worker.ip_literal_address_cache
     cache.update(dict.fromkeys(range(65_535)))
     for user, size in ((b"a", 65_536), (b"b", 1), (b"c" * MAX_MEMOIZED_INPUT_BYTES, 1)):
-        assert relay.resolve_target(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
+        assert forwarding.resolve_target(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
         assert len(cache) == size
 
 
 def test_numbers_at_one_host_share_a_cached_address(tmp_path):
-    relay = relay_of(world(tmp_path), request())
+    forwarding = forwarding_state_of(world(tmp_path), request())
     for number in (b"+4930123", b"089", b"7"):
-        assert relay.resolve_target(target_for(b"sip:%b@192.0.2.2:70" % number), None).port == 70
-    assert len(relay.worker.ip_literal_address_cache) == 1
+        assert (
+            forwarding.resolve_target(target_for(b"sip:%b@192.0.2.2:70" % number), None).port == 70
+        )
+    assert len(forwarding.worker.ip_literal_address_cache) == 1
     for uri in (b"sip:1 2@192.0.2.2:70", b"sip:1%@192.0.2.2:70", b"@192.0.2.2:70"):
         with pytest.raises(BadMessage):
-            relay.resolve_target(target_for(uri), None)
+            forwarding.resolve_target(target_for(uri), None)
 
 
 def test_max_forwards_is_added_if_absent(tmp_path):
-    relay = relay_of(world(tmp_path), request(max_forwards=""))
-    assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == 70
+    forwarding = forwarding_state_of(world(tmp_path), request(max_forwards=""))
+    assert parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == 70
 
 
 def test_double_record_route_when_listeners_differ(tmp_path):
     both = world(tmp_path, "192.0.2.100:5060", "[2001:db8::100]:5060")
-    relay = relay_of(both, request())
-    relay.adds_record_route = True
-    one = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).values(RECORD_ROUTE)
+    forwarding = forwarding_state_of(both, request())
+    forwarding.adds_record_route = True
+    one = parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).values(RECORD_ROUTE)
     assert len(one) == 1
     assert one[0].startswith(b"<sip:192.0.2.100:5060;lr;k=")
-    outgoing, incoming = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 1, 0)).values(
+    outgoing, incoming = parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 1, 0)).values(
         RECORD_ROUTE
     )
     assert outgoing.startswith(b"<sip:[2001:db8::100]:5060;lr;r2=on;k=")
@@ -147,19 +158,21 @@ def test_path_precedes_remaining_route_entries(tmp_path):
     node = world(tmp_path)
     path = "<sip:192.0.2.50;lr>, <sip:10.0.0.9;lr>"
     target = register_target(node, "sip:bob@10.0.0.2:5060", "192.0.2.50:5060", path)
-    relay = relay_of(node, request(headers="Route: <sip:192.0.2.60;lr>"))
-    sent = parse(relay.build_branch_request(target, b"z9hG4bKx", 0, 0))
+    forwarding = forwarding_state_of(node, request(headers="Route: <sip:192.0.2.60;lr>"))
+    sent = parse(forwarding.build_branch_request(target, b"z9hG4bKx", 0, 0))
     assert sent.values(ROUTE) == [
         b"<sip:192.0.2.50;lr>",
         b"<sip:10.0.0.9;lr>",
         b"<sip:192.0.2.60;lr>",
     ]
-    assert relay.next_hop(target).host == b"192.0.2.50"
+    assert forwarding.next_hop(target).host == b"192.0.2.50"
 
 
 def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
     node, uri, nat = world(tmp_path), "sip:bob@10.0.0.2:5062", "203.0.113.5:40001"
-    plain, routed = (relay_of(node, request(headers=h)) for h in ("", "Route: <sip:192.0.2.60;lr>"))
+    plain, routed = (
+        forwarding_state_of(node, request(headers=h)) for h in ("", "Route: <sip:192.0.2.60;lr>")
+    )
     behind_nat, behind_proxy = (
         register_target(world(tmp_path), uri, nat, path) for path in ("", "<sip:192.0.2.50;lr>")
     )
@@ -172,8 +185,10 @@ def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
         (routed, behind_proxy, "192.0.2.50:5060"),
         (routed, behind_nat, "192.0.2.60:5060"),
     ]
-    for relay, target, expected in cases * 2:  # twice, to check that cached hops are not mixed up
-        assert relay.resolve_target(target, None).hostport == expected.encode()
+    for forwarding, target, expected in (
+        cases * 2
+    ):  # twice, to check that cached hops are not mixed up
+        assert forwarding.resolve_target(target, None).hostport == expected.encode()
 
 
 @pytest.mark.parametrize(
@@ -193,15 +208,15 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
         address_with_transport(node.listeners[0], transport) for transport in (TCP, TLS, WS)
     ]
     node.worker.server_identity = ServerIdentity(node.listeners, node.domains, tuple(listeners))
-    relay = relay_of(node, request("BYE", to_tag="b"))
+    forwarding = forwarding_state_of(node, request("BYE", to_tag="b"))
     target = target_for(uri)
-    relay.cache_target_address(target, node.listeners[0])
-    relay.outgoing_listener = listener
-    assert relay.next_hop(target).transport == transport
-    assert (relay.get_cached_target_address(target) is None) == (listener > 0)
-    relay.cache_target_address(target, node.listeners[0])
-    relay.outgoing_listener = FIRST_STREAM_LISTENER_ID
-    assert (relay.get_cached_target_address(target) is None) == (
+    forwarding.cache_target_address(target, node.listeners[0])
+    forwarding.outgoing_listener = listener
+    assert forwarding.next_hop(target).transport == transport
+    assert (forwarding.get_cached_target_address(target) is None) == (listener > 0)
+    forwarding.cache_target_address(target, node.listeners[0])
+    forwarding.outgoing_listener = FIRST_STREAM_LISTENER_ID
+    assert (forwarding.get_cached_target_address(target) is None) == (
         listener != FIRST_STREAM_LISTENER_ID
     )
 
@@ -220,9 +235,9 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
     ],
 )
 def test_max_breadth_of_forwarded_request(tmp_path, method, headers, given_breadth, expected):
-    relay = relay_of(world(tmp_path), request(method, headers=f"X: 1|{headers}"))
-    relay.header_changes().remove(b"X")
-    sent = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, given_breadth))
+    forwarding = forwarding_state_of(world(tmp_path), request(method, headers=f"X: 1|{headers}"))
+    forwarding.header_changes().remove(b"X")
+    sent = parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, given_breadth))
     assert (sent.values(MAX_BREADTH), sent.named(b"X")) == (expected, [])
 
 
@@ -235,19 +250,19 @@ def test_max_breadth_of_forwarded_request(tmp_path, method, headers, given_bread
 )
 def test_max_breadth_header_is_parsed(tmp_path, value, breadth):
     headers = f"Max-Breadth: {value}" if value else ""
-    relay = relay_of(world(tmp_path), request(headers=headers))
+    forwarding = forwarding_state_of(world(tmp_path), request(headers=headers))
     refused = pytest.raises(BadMessage, match="Max-Breadth")
     with refused if breadth is None else nullcontext():
-        assert relay.max_breadth() == breadth
+        assert forwarding.max_breadth() == breadth
 
 
 def test_each_address_and_path_has_its_own_branch(tmp_path):
-    relay = relay_of(world(tmp_path), request())
+    forwarding = forwarding_state_of(world(tmp_path), request())
     uri = TARGET.uri.decode()
     nat = register_target(world(tmp_path), uri, "203.0.113.5:40001")
     edge = register_target(world(tmp_path), uri, path="<sip:192.0.2.50;lr>")
-    branches = [relay.make_via_branch(TARGET, n) for n in range(3)]
-    branches += [relay.make_via_branch(nat, 0), relay.make_via_branch(edge, 0)]
+    branches = [forwarding.make_via_branch(TARGET, n) for n in range(3)]
+    branches += [forwarding.make_via_branch(nat, 0), forwarding.make_via_branch(edge, 0)]
     assert len(set(branches)) == 5
     assert len({branch[23:31] for branch in branches}) == 1  # one loop hash
 
@@ -255,7 +270,9 @@ def test_each_address_and_path_has_its_own_branch(tmp_path):
 def test_branch_depends_on_request_as_received(tmp_path):
     node = world(tmp_path)
     routes = [f"Route: <sip:192.0.2.60;lr>, <sip:192.0.2.{n};lr>" for n in (61, 61, 62)]
-    first, redirected, routed = (relay_of(node, request(headers=route)) for route in routes)
+    first, redirected, routed = (
+        forwarding_state_of(node, request(headers=route)) for route in routes
+    )
     redirected.set_request_uri(b"sip:carol@example.com")
     assert (
         first.make_via_branch(TARGET, 0)
@@ -265,16 +282,16 @@ def test_branch_depends_on_request_as_received(tmp_path):
 
 
 def test_anonymised_from_gets_no_tag_if_original_had_none(tmp_path):
-    relay = relay_of(world(tmp_path), parse(request().data.replace(b";tag=a", b"")))
-    relay.anonymize_from()
-    forwarded = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
+    forwarding = forwarding_state_of(world(tmp_path), parse(request().data.replace(b";tag=a", b"")))
+    forwarding.anonymize_from()
+    forwarded = parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
     assert forwarded == [b'"Anonymous" <sip:anonymous@anonymous.invalid>']
 
 
 def test_ack_and_cancel_get_the_branch_of_their_invite(tmp_path):
     node = world(tmp_path)
     branches = {
-        relay_of(node, request(method, to_tag=tag)).make_via_branch(TARGET, 0)
+        forwarding_state_of(node, request(method, to_tag=tag)).make_via_branch(TARGET, 0)
         for method, tag in (("INVITE", ""), ("CANCEL", ""), ("ACK", "b"))
     }
     assert len(branches) == 1
@@ -295,8 +312,8 @@ route = st.sampled_from(
 def test_any_route_set_is_forwarded_intact(tmp_path, lines):
     node = world(tmp_path)
     headers = "|".join("Route: " + ", ".join(line) for line in lines)
-    relay = relay_of(node, request(headers=headers))
-    sent = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0))
+    forwarding = forwarding_state_of(node, request(headers=headers))
+    sent = parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0))
     values = [value.encode() for line in lines for value in line]
     if b";lr" in values[0]:
         assert sent.request_uri == TARGET.uri
@@ -309,8 +326,10 @@ def test_any_route_set_is_forwarded_intact(tmp_path, lines):
 
 @pytest.mark.parametrize(("received", "forwarded"), [("1", 0), ("2", 1), ("", 70)])
 def test_max_forwards_is_decremented(tmp_path, received, forwarded):
-    relay = relay_of(world(tmp_path), request(max_forwards=received))
-    assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == forwarded
+    forwarding = forwarding_state_of(world(tmp_path), request(max_forwards=received))
+    assert (
+        parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == forwarded
+    )
 
 
 def test_host_name_is_resolved_with_its_port(tmp_path):

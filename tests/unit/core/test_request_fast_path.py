@@ -15,7 +15,7 @@ from proxy.limits import counters
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.sip.patching import build_forwarded_request
-from tests.support.calls.bench import relay_of, request
+from tests.support.calls.bench import forwarding_state_of, request
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
@@ -43,21 +43,21 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> World:
 def test_forwarded_request_is_identical_on_both_paths(node, headers, hops, via, extra, dropped):
     vias = (f"{via};branch=z9hG4bKa", *(["198.51.100.7;branch=z9hG4bKb"] if extra else []))
     message = request("MESSAGE", headers="|".join(headers), vias=vias, max_forwards=hops)
-    relay = relay_of(node, message)
-    relay.own_route_count = dropped
+    forwarding = forwarding_state_of(node, message)
+    forwarding.own_route_count = dropped
     left = int(hops) - 1 if hops else 70
     expected = build_forwarded_request(
         message,
         URI,
         node.worker.server_identity.via_prefixes[0],
-        relay.top_via,
+        forwarding.top_via,
         left,
         dropped,
         b"",
         (),
         BRANCH,
     )
-    assert relay.build_branch_request(target_for(URI), BRANCH, 0, 0) == expected
+    assert forwarding.build_branch_request(target_for(URI), BRANCH, 0, 0) == expected
 
 
 # -- The ACK fast path forwards what the general path would, or changes nothing --

@@ -16,13 +16,13 @@ from proxy.core.signing.flow_token import (
     flow_token,
     nat_address_from_flow_tokens,
 )
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.decoded import DialogRecord
 from proxy.limits.bounds import MAX_SPIRALS
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri
-from tests.support.calls.bench import relay_of, request, world
+from tests.support.calls.bench import forwarding_state_of, request, world
 from tests.support.calls.call_messages import response
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World, address
@@ -52,25 +52,27 @@ def cookie_of(node: World, message: Message) -> str:
     ],
 )
 def test_own_route_entries_are_removed_from_top(tmp_path, route, left):
-    relay = relay_of(world(tmp_path), request(headers=f"Route: {route}"))
-    assert not remove_own_routes(relay)
-    assert [value.decode() for value in relay.get_remaining_routes()] == left
+    forwarding = forwarding_state_of(world(tmp_path), request(headers=f"Route: {route}"))
+    assert not remove_own_routes(forwarding)
+    assert [value.decode() for value in forwarding.get_remaining_routes()] == left
 
 
 def test_route_of_another_proxy_in_a_local_domain_is_kept(tmp_path):
     node, edge = world(tmp_path), "<sip:example.com;lr>"
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie_of(node, request())}>, {edge}"
-    relay = relay_of(node, request("BYE", headers=route, to_tag="b"))
-    assert remove_own_routes(relay)
-    assert relay.get_remaining_routes() == [edge.encode()]
+    forwarding = forwarding_state_of(node, request("BYE", headers=route, to_tag="b"))
+    assert remove_own_routes(forwarding)
+    assert forwarding.get_remaining_routes() == [edge.encode()]
 
 
 def test_route_cookie_is_valid_in_both_directions(tmp_path):
     node = world(tmp_path)
     cookie = cookie_of(node, request())
     our_route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
-    assert remove_own_routes(relay_of(node, request("BYE", headers=our_route, to_tag="b")))
-    with_more_routes = relay_of(
+    assert remove_own_routes(
+        forwarding_state_of(node, request("BYE", headers=our_route, to_tag="b"))
+    )
+    with_more_routes = forwarding_state_of(
         node, request("BYE", headers=f"{our_route}|Route: {OUR_ROUTE}, {OTHER_ROUTE}", to_tag="b")
     )
     assert remove_own_routes(with_more_routes)
@@ -79,11 +81,11 @@ def test_route_cookie_is_valid_in_both_directions(tmp_path):
         b"tag=a", b"tag=x"
     )
     reversed_request = reversed_request.replace(b"tag=b", b"tag=a")
-    assert remove_own_routes(relay_of(node, parse(reversed_request)))
+    assert remove_own_routes(forwarding_state_of(node, parse(reversed_request)))
     wrong_tag = reversed_request.replace(b"tag=a", b"tag=y")
-    assert not remove_own_routes(relay_of(node, parse(wrong_tag)))
+    assert not remove_own_routes(forwarding_state_of(node, parse(wrong_tag)))
     other_call = request("BYE", headers=our_route, to_tag="b").data.replace(b"c1", b"c2")
-    assert not remove_own_routes(relay_of(node, parse(other_call)))
+    assert not remove_own_routes(forwarding_state_of(node, parse(other_call)))
 
 
 @pytest.mark.parametrize("value", ["", "k", "k=", "k=0123456789abcdef", "k={}0"])
@@ -91,16 +93,21 @@ def test_invalid_route_cookie_is_rejected(tmp_path, value):
     node = world(tmp_path)
     value = value.format(cookie_of(node, request()))
     headers = f"Route: <sip:192.0.2.100:5060;lr;{value}>" if value else f"Route: {OUR_ROUTE}"
-    assert not remove_own_routes(relay_of(node, request("BYE", headers=headers)))
+    assert not remove_own_routes(forwarding_state_of(node, request("BYE", headers=headers)))
 
 
 def test_two_route_entries_in_one_line_both_contribute_tokens(tmp_path):
     node = world(tmp_path)
     k = cookie_of(node, request())
     our_routes = f"<sip:192.0.2.100:5060;lr;caller=a>, <sip:192.0.2.100:5060;lr;callee=b;k={k}>"
-    relay = relay_of(node, request("BYE", headers=f"Route: {our_routes}", to_tag="b"))
-    assert (remove_own_routes(relay), relay.own_route_count) == (True, 2)
-    assert (b";caller=a" in relay.flow_tokens, b";callee=b" in relay.flow_tokens) == (True, True)
+    forwarding = forwarding_state_of(
+        node, request("BYE", headers=f"Route: {our_routes}", to_tag="b")
+    )
+    assert (remove_own_routes(forwarding), forwarding.own_route_count) == (True, 2)
+    assert (b";caller=a" in forwarding.flow_tokens, b";callee=b" in forwarding.flow_tokens) == (
+        True,
+        True,
+    )
 
 
 @pytest.mark.parametrize(("mark", "host"), [("k=0123456789abcdef", 100), ("did=7.1", 2)])
@@ -108,48 +115,60 @@ def test_last_route_from_strict_router_is_target_even_if_local(tmp_path, mark, h
     node = world(tmp_path)
     last = f"sip:192.0.2.{host}:5060;lr;k={cookie_of(node, request())}"
     uri = f"sip:192.0.2.100;lr;{mark}"
-    relay = relay_of(node, request("BYE", uri=uri, headers=f"Route: <{last}>", to_tag="b"))
-    remove_own_routes(relay)
-    assert relay.request_uri == last.encode()
-    assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).named(b"Route") == []
+    forwarding = forwarding_state_of(
+        node, request("BYE", uri=uri, headers=f"Route: <{last}>", to_tag="b")
+    )
+    remove_own_routes(forwarding)
+    assert forwarding.request_uri == last.encode()
+    assert parse(forwarding.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).named(b"Route") == []
 
 
 def test_request_from_strict_router_is_restored(tmp_path):
     node = world(tmp_path)
     uri = f"sip:192.0.2.100:5060;lr;k={cookie_of(node, request())}"
     headers = f"Route: {OTHER_ROUTE}, <sip:bob@192.0.2.2>"
-    relay = relay_of(node, request("BYE", uri=uri, headers=headers, to_tag="b"))
-    assert remove_own_routes(relay)
-    assert relay.request_uri == b"sip:bob@192.0.2.2"
-    assert relay.get_remaining_routes() == [OTHER_ROUTE.encode()]
+    forwarding = forwarding_state_of(node, request("BYE", uri=uri, headers=headers, to_tag="b"))
+    assert remove_own_routes(forwarding)
+    assert forwarding.request_uri == b"sip:bob@192.0.2.2"
+    assert forwarding.get_remaining_routes() == [OTHER_ROUTE.encode()]
 
 
 @pytest.mark.parametrize(
     "uri", ["sip:192.0.2.100", "sip:192.0.2.7;lr;k=0123456789abcdef", "sip:bob@192.0.2.100;k=1"]
 )
 def test_request_to_server_with_route_is_not_strict_routing(tmp_path, uri):
-    relay = relay_of(world(tmp_path), request(uri=uri, headers=f"Route: {OTHER_ROUTE}"))
-    assert not remove_own_routes(relay)
-    assert relay.request_uri == uri.encode()
-    assert relay.get_remaining_routes() == [OTHER_ROUTE.encode()]
+    forwarding = forwarding_state_of(
+        world(tmp_path), request(uri=uri, headers=f"Route: {OTHER_ROUTE}")
+    )
+    assert not remove_own_routes(forwarding)
+    assert forwarding.request_uri == uri.encode()
+    assert forwarding.get_remaining_routes() == [OTHER_ROUTE.encode()]
 
 
 def test_last_own_route_entry_selects_outgoing_listener(tmp_path):
     node = world(tmp_path, "192.0.2.100:5060", "198.51.100.1:5060")
     k = cookie_of(node, request())
-    single = relay_of(node, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1)
+    single = forwarding_state_of(
+        node, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1
+    )
     remove_own_routes(single)
     assert single.outgoing_listener == 1
     pair = f"Route: <sip:192.0.2.100;lr;r2=on;k={k}>, <sip:198.51.100.1:5060;lr;r2=on;k={k}>"
-    relay = relay_of(node, request(headers=pair))
-    remove_own_routes(relay)
-    assert relay.outgoing_listener == 1
-    relay = relay_of(node, request(headers=f"Route: <sip:example.com;lr;k={k}>"), listener=1)
-    remove_own_routes(relay)
-    assert relay.outgoing_listener == 1  # a domain names no listener, so the incoming one is used
-    relay = relay_of(node, request(headers="Route: <sip:192.0.2.100;lr>"))
-    remove_own_routes(relay)
-    assert relay.outgoing_listener == -1  # a preloaded outbound proxy Route selects no listener
+    forwarding = forwarding_state_of(node, request(headers=pair))
+    remove_own_routes(forwarding)
+    assert forwarding.outgoing_listener == 1
+    forwarding = forwarding_state_of(
+        node, request(headers=f"Route: <sip:example.com;lr;k={k}>"), listener=1
+    )
+    remove_own_routes(forwarding)
+    assert (
+        forwarding.outgoing_listener == 1
+    )  # a domain names no listener, so the incoming one is used
+    forwarding = forwarding_state_of(node, request(headers="Route: <sip:192.0.2.100;lr>"))
+    remove_own_routes(forwarding)
+    assert (
+        forwarding.outgoing_listener == -1
+    )  # a preloaded outbound proxy Route selects no listener
 
 
 @pytest.mark.parametrize(("epoch", "expected"), [(0, "alice <- INFO"), (7, "bob <- 404")])
@@ -177,9 +196,9 @@ def test_call_is_matched_by_dialog_id_after_secret_change(tmp_path, side, from_c
     phones = [f"registered {name} 192.0.2.{n}:5060" for n, name in enumerate(("alice", "bob"), 1)]
     flow.run(["world dialogs=99", *phones, "invite alice bob", "reply bob 200", "ack alice"])
     bye = re.sub(rb";k=\w+>", f">, {OUR_ROUTE}".encode(), flow.phones[side].in_dialog("BYE"))
-    relay = relay_of(flow.world, parse(bye))
-    assert remove_own_routes(relay)
-    assert (relay.dialog_id.decode(), relay.is_sent_by_caller) == (
+    forwarding = forwarding_state_of(flow.world, parse(bye))
+    assert remove_own_routes(forwarding)
+    assert (forwarding.dialog_id.decode(), forwarding.is_sent_by_caller) == (
         flow.placeholders["{did}"],
         from_caller,
     )
@@ -194,13 +213,15 @@ BOB = address("192.0.2.2:5060")
 
 def test_only_identical_request_from_same_sender_is_a_loop(tmp_path):
     node = world(tmp_path)
-    first = relay_of(node, request())
+    first = forwarding_state_of(node, request())
     assert not has_looped(first, address("192.0.2.1:5060"))
     our_via = f"192.0.2.100:5060;branch={first.make_via_branch(TARGET, 0).decode()}"
     bob = "192.0.2.2;branch=z9hG4bKb"
 
     def loops(*vias: str, uri: str = "sip:bob@192.0.2.2", headers: str = "") -> bool:
-        return has_looped(relay_of(node, request(vias=vias, uri=uri, headers=headers)), BOB)
+        return has_looped(
+            forwarding_state_of(node, request(vias=vias, uri=uri, headers=headers)), BOB
+        )
 
     again = (bob, our_via, "192.0.2.2;branch=z9hG4bKa")
     assert not loops(bob, our_via, "192.0.2.1;branch=z9hG4bKa")  # sent back by its first recipient
@@ -223,42 +244,44 @@ def test_too_many_spirals_count_as_loop(tmp_path, times, looped):
     other.
     """
     our_vias = [f"192.0.2.100:5060;branch=z9hG4bK{number}" for number in range(times)]
-    relay = relay_of(
+    forwarding = forwarding_state_of(
         world(tmp_path), request(vias=("192.0.2.2;branch=z9hG4bKb", *our_vias, "a.test"))
     )
-    assert has_looped(relay, BOB) == looped
+    assert has_looped(forwarding, BOB) == looped
 
 
 def test_spirals_are_counted_and_first_branch_is_found(tmp_path):
     node = world(tmp_path)
-    first = relay_of(node, request(vias=("192.0.2.1;branch=z9hG4bKa",)))
+    first = forwarding_state_of(node, request(vias=("192.0.2.1;branch=z9hG4bKa",)))
     our_via = f"192.0.2.100:5060;branch={first.make_via_branch(TARGET, 0).decode()}"
-    spiral = relay_of(
+    spiral = forwarding_state_of(
         node, request(vias=("192.0.2.2;branch=z9hG4bKb", our_via, "192.0.2.1;branch=z9hG4bKa"))
     )
     same_host_via = "192.0.2.100:5070;branch=z9hG4bKc"  # another server on the same host
     assert (
-        spiral_count(relay_of(node, request(vias=(same_host_via, "192.0.2.1;branch=z9hG4bKa"))))
+        spiral_count(
+            forwarding_state_of(node, request(vias=(same_host_via, "192.0.2.1;branch=z9hG4bKa")))
+        )
         == 0
     )
     assert spiral_count(first) == 0
     assert spiral_count(spiral) == 1
     assert via_branch_before_spiral(spiral) == b"z9hG4bKa"
     assert via_branch_before_spiral(first) == b""
-    spiral.init_relay(node.worker, spiral.message, BOB, 0)
+    spiral.init_forwarding_state(node.worker, spiral.message, BOB, 0)
     again = f"192.0.2.100:5060;branch={spiral.make_via_branch(TARGET, 0).decode()}"
     before = ("192.0.2.2;branch=z9hG4bKb", our_via, "192.0.2.1;branch=z9hG4bKa")
-    third = relay_of(node, request(vias=("192.0.2.3;branch=z9hG4bKc", again, *before)))
+    third = forwarding_state_of(node, request(vias=("192.0.2.3;branch=z9hG4bKc", again, *before)))
     assert (spiral_count(third), via_branch_before_spiral(third)) == (2, b"z9hG4bKa")
     forged = f"192.0.2.100:5060;branch=z9hG4bK{'0' * 32}"
     forged_vias = ("192.0.2.2;branch=z9hG4bKb", forged, "192.0.2.1;branch=z9hG4bKa")
-    assert via_branch_before_spiral(relay_of(node, request(vias=forged_vias))) == b""
+    assert via_branch_before_spiral(forwarding_state_of(node, request(vias=forged_vias))) == b""
 
 
 # -- Flow tokens: signed by the proxy, and valid for one Contact in one call ----------------------
 
 
-SIGNER = Signer(b"sixteen bytes or more")
+SIGNER = BranchAndRouteSigner(b"sixteen bytes or more")
 CONTACT = b"sip:bob@10.0.0.5:5060;ob"
 
 
@@ -364,8 +387,8 @@ def test_contact_is_rewritten_to_reachable_address():
 
 def test_loop_is_detected_after_any_number_of_hops(tmp_path):
     node = world(tmp_path)
-    first = relay_of(node, request())
+    first = forwarding_state_of(node, request())
     our_via = "192.0.2.100:5060;branch=" + first.make_via_branch(target_for(b"sip:a"), 0).decode()
     since = [f"192.0.2.{host};branch=z9hG4bK{host}" for host in (1, 7, 8)]
-    again = relay_of(node, request(vias=(*since, our_via, "192.0.2.1;branch=z9hG4bKa")))
+    again = forwarding_state_of(node, request(vias=(*since, our_via, "192.0.2.1;branch=z9hG4bKa")))
     assert has_looped(again, again.source)

@@ -9,7 +9,7 @@ from proxy.core.signing.flow_token import (
     CALLER_FLOW_TOKEN_PARAM,
     flow_token,
 )
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.core.signing.siphash import siphash
 from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.features.auth.nonce import DigestNonceIssuer
@@ -55,21 +55,27 @@ def response(branch: bytes, below: str = "z9hG4bKa", call_id: str = "c1", cseq: 
 
 
 def branch_of(
-    signer: Signer, request: Message, target: bytes = b"sip:bob@192.0.2.2", origin: bytes = HOST
+    signer: BranchAndRouteSigner,
+    request: Message,
+    target: bytes = b"sip:bob@192.0.2.2",
+    origin: bytes = HOST,
 ) -> bytes:
     loop = signer.loop_hash(request, request.request_uri, b"")
     return signer.make_via_branch(request, origin, loop, signer.target_hash(target, b"", b"", 0))
 
 
 def test_same_request_gets_same_branch_from_any_worker():
-    one, other = Signer(b"a secret of the cluster"), Signer(b"a secret of the cluster")
+    one, other = (
+        BranchAndRouteSigner(b"a secret of the cluster"),
+        BranchAndRouteSigner(b"a secret of the cluster"),
+    )
     assert branch_of(one, invite()) == branch_of(other, invite())
     assert len(branch_of(one, invite())) == OWN_VIA_BRANCH_LENGTH
 
 
 def test_loop_hash_covers_all_routing_inputs():
     """RFC 5393 §4.2.1."""
-    signer = Signer(b"a secret of the cluster")
+    signer = BranchAndRouteSigner(b"a secret of the cluster")
     requests = [
         (invite(), b"sip:bob@a", b""),
         (invite(), b"sip:bob@b", b""),
@@ -82,7 +88,7 @@ def test_loop_hash_covers_all_routing_inputs():
 
 
 def test_another_request_target_or_secret_gets_another_branch():
-    signer = Signer(b"a secret of the cluster")
+    signer = BranchAndRouteSigner(b"a secret of the cluster")
     branches = {
         branch_of(signer, invite()),
         branch_of(signer, invite(branch="z9hG4bKb")),
@@ -90,13 +96,13 @@ def test_another_request_target_or_secret_gets_another_branch():
         branch_of(signer, invite(cseq=2)),
         branch_of(signer, invite(), b"sip:bob@192.0.2.3"),
         branch_of(signer, invite(), origin=b"192.0.2.9"),
-        branch_of(Signer(b"another secret, as long"), invite()),
+        branch_of(BranchAndRouteSigner(b"another secret, as long"), invite()),
     }
     assert len(branches) == 7
 
 
 def test_only_our_own_responses_are_recognised():
-    signer = Signer(b"a secret of the cluster")
+    signer = BranchAndRouteSigner(b"a secret of the cluster")
     branch = branch_of(signer, invite())
     assert signer.verify_via_branch(branch, b"z9hG4bKa", HOST, response(branch))
     assert not signer.verify_via_branch(branch, b"z9hG4bKa", b"192.0.2.9", response(branch))
@@ -112,7 +118,7 @@ def test_only_our_own_responses_are_recognised():
 
 
 def test_signed_fields_have_unambiguous_boundaries():
-    signer = Signer(b"a secret of the cluster")
+    signer = BranchAndRouteSigner(b"a secret of the cluster")
     cookies = {signer.route_cookie(*texts) for texts in (
         (b"c1", b"a"), (b"c", b"1a"), (b"c1a", b""), (b"c1", b"", b"a"), (b"c1", b"a", b"1"),
         (b"c1\0", b"a"), (b"c1", b"\0a"),
@@ -148,7 +154,7 @@ SIGNED_SAMPLES = {
 
 def signed_samples() -> dict[str, object]:
     """Return one sample of every signed value, computed with a fixed secret."""
-    signer, call = Signer(b"a secret of the cluster"), b"c1"
+    signer, call = BranchAndRouteSigner(b"a secret of the cluster"), b"c1"
     others = [parse(invite().data.replace(b"INVITE", method)) for method in (b"ACK", b"REGISTER")]
     nonces = DigestNonceIssuer(
         b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node_id=7
@@ -183,4 +189,4 @@ def test_signed_values_are_stable_across_nodes_and_releases():
 
 def test_short_secret_is_rejected():
     with pytest.raises(ValueError, match="16 bytes"):
-        Signer(b"x" * 15)
+        BranchAndRouteSigner(b"x" * 15)

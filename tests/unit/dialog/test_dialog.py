@@ -578,7 +578,7 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
                 lambda record: not setattr(record, "state", DialogState.DELETED)
             )
             assert store.remove_dialog_if_finished(call.key)
-    trackers.members.store_peer_count(
+    trackers.members.store_count_from_peer(
         b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000
     )
     store.set_time(WALL_MS + 6_000)
@@ -1055,11 +1055,11 @@ def test_dialogs_join_and_leave_profiles(trackers):
     )
     assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 3)]
     assert len(profiles.local_dialog_ids(b"all", b"")) == 5
-    trackers.members.store_peer_count(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
-    trackers.members.store_peer_count(b"callers\0bob", 2, 1, 1, 9, 0)
+    trackers.members.store_count_from_peer(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
+    trackers.members.store_count_from_peer(b"callers\0bob", 2, 1, 1, 9, 0)
     assert profiles.count_dialogs(b"caller", None, 0) == 7
     assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 3), (b"bob", 4)]
-    trackers.members.store_peer_count(b"caller\0bob", 2, 1, 0, 9, 0)
+    trackers.members.store_count_from_peer(b"caller\0bob", 2, 1, 0, 9, 0)
     assert dialogs[0].leave_profile(b"caller", b"alice")
     assert not dialogs[0].leave_profile(b"caller", b"alice")
     assert is_valid_dialog_record(dialogs[0].encoded_record), "peers accept the record"

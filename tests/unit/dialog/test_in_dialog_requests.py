@@ -23,7 +23,7 @@ from proxy.dialog.cseq_shift import (
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
-    RequestContent,
+    HeadersAndBody,
     build_in_dialog_request,
     routing_to_party,
 )
@@ -55,7 +55,7 @@ def build_request(record: DialogRecord, to_caller: bool, method: str, **content:
     routing = routing_to_party(record.caller if to_caller else callee)
     return parse(
         build_in_dialog_request(
-            record, callee, to_caller, method, 17, routing, VIA, RequestContent(**content)
+            record, callee, to_caller, method, 17, routing, VIA, HeadersAndBody(**content)
         )
     )
 

@@ -23,12 +23,12 @@ from proxy.dialog.record import (
     copy_with_added_leg,
     copy_with_dialog_string,
     copy_with_leg_string,
+    dialog_counter_increment,
     dialog_key,
     find_leg_offset,
     format_dialog_id,
     is_record_well_formed,
     new_dialog_record,
-    packed_dialog_count_increment,
     read_dialog_string,
     read_leg_string,
 )
@@ -335,7 +335,7 @@ def test_peers_accept_record_with_maximum_length_names():
 
 
 def test_gauge_units_per_dialog_state():
-    assert [packed_dialog_count_increment(state) for state in range(1, 6)] == [
+    assert [dialog_counter_increment(state) for state in range(1, 6)] == [
         0,
         1,
         1 << 16,

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.store import ExpiryCutoffs
+from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.dialog import layout
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.deadlines import DialogTimerSettings
@@ -385,7 +385,8 @@ def test_tombstone_is_pruned_once_all_nodes_have_it():
             CODEC.copy_without_expired_entries(tombstone, 1, 10**9, 0, before) is tombstone
         ) == is_kept
         assert (
-            merge_peer_record(CODEC, None, tombstone, ExpiryCutoffs(1, 0, 0, before)) is tombstone
+            merge_peer_record(CODEC, None, tombstone, RecordExpiryCutoffs(1, 0, 0, before))
+            is tombstone
         ) == is_kept
     for other in (
         body(version=7),
@@ -623,7 +624,9 @@ def test_last_writer_is_responsible_for_untagged_call(untagged):
 
 
 def test_profile_with_only_remote_counts_expires(untagged):
-    untagged.members.store_peer_count(b"all\0", 2, 1, 4, WALL_MS // 1_000 + 9, WALL_MS // 1_000)
+    untagged.members.store_count_from_peer(
+        b"all\0", 2, 1, 4, WALL_MS // 1_000 + 9, WALL_MS // 1_000
+    )
     for seconds in (8, 9):
         untagged.one.store.set_time(WALL_MS + seconds * 1_000)
         DialogSweep(untagged.one).remove_stale_profile_members()

@@ -31,9 +31,9 @@ from proxy.limits.overload import (
     VERDICT_REJECT,
     LoadShedder,
     OverloadRules,
-    shedding_hash,
+    load_shedding_hash,
 )
-from proxy.limits.rates import is_in_sample_fraction, sliding_window_count
+from proxy.limits.rates import is_sampled, sliding_window_count
 
 ORDER = (
     REQUEST_KIND_OPTIONS,
@@ -83,7 +83,9 @@ class Queue:
             for _ in range(10):
                 self.number += 1
                 if (
-                    self.shedder.decide_admission(kind, shedding_hash(b"%064d" % self.number, 1))
+                    self.shedder.decide_admission(
+                        kind, load_shedding_hash(b"%064d" % self.number, 1)
+                    )
                     == VERDICT_ADMIT
                 ):
                     self.waiting += ITERATION_S * load / 10
@@ -195,15 +197,15 @@ def test_shedding_stops_within_seconds_after_overload():
 
 def test_retransmission_gets_the_same_verdict_as_the_original():
     first, second = REQUEST % (1, 1), REQUEST % (2, 2)
-    assert shedding_hash(first, 7) == shedding_hash(bytes(bytearray(first)), 7)
-    assert shedding_hash(first, 7) != shedding_hash(second, 7)
-    others = {shedding_hash(bytes(at) + b"\1" + bytes(255 - at), 7) for at in range(256)}
-    assert len(others | {shedding_hash(bytes(256), 7)}) == 257, "every byte affects the hash"
-    assert shedding_hash(first, 7) != shedding_hash(first, 8)
-    assert shedding_hash(first + b"x" * 400, 7) == shedding_hash(first + b"x" * 300, 7)
+    assert load_shedding_hash(first, 7) == load_shedding_hash(bytes(bytearray(first)), 7)
+    assert load_shedding_hash(first, 7) != load_shedding_hash(second, 7)
+    others = {load_shedding_hash(bytes(at) + b"\1" + bytes(255 - at), 7) for at in range(256)}
+    assert len(others | {load_shedding_hash(bytes(256), 7)}) == 257, "every byte affects the hash"
+    assert load_shedding_hash(first, 7) != load_shedding_hash(first, 8)
+    assert load_shedding_hash(first + b"x" * 400, 7) == load_shedding_hash(first + b"x" * 300, 7)
     assert (
-        shedding_hash(b"", 7)
-        == shedding_hash(b"abc", 7)
+        load_shedding_hash(b"", 7)
+        == load_shedding_hash(b"abc", 7)
         == LoadShedder(OverloadRules(), 2**32 + 7).hash_salt
         == 7
     )
@@ -211,7 +213,7 @@ def test_retransmission_gets_the_same_verdict_as_the_original():
 
 def test_draws_are_spread_evenly():
     below = sum(
-        shedding_hash(REQUEST % (number, number), 3) >> 16 < 16_384 for number in range(4_000)
+        load_shedding_hash(REQUEST % (number, number), 3) >> 16 < 16_384 for number in range(4_000)
     )
     assert 850 < below < 1_150
 
@@ -221,7 +223,7 @@ def test_rejection_responses_are_rate_limited():
     queue = Queue(load_shedder)
     queue.run(2, 3.0)
     decisions = [
-        load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, shedding_hash(b"%064d" % n, 1))
+        load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, load_shedding_hash(b"%064d" % n, 1))
         for n in range(10_000)
     ]
     # Of 2,000 requests per second two thirds are shed, and 100 of those get a response.
@@ -248,13 +250,13 @@ def test_kernel_drops_count_as_shed_requests():
 
 def test_under_pressure_the_oldest_requests_are_shed_first():
     load_shedder = shedder(target_queue_delay_s=0.01, max_message_age_s=0.5)
-    load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
+    load_shedder.update_stale_message_cutoffs(0.2, 0.2, 10**12)
     # no pressure yet; the worker may have just started
     assert load_shedder.shed_if_received_before_ns == 0
     load_shedder.shed_fraction = 0.1
-    load_shedder.set_age_cutoffs(0.2, 0.0, 10**12)
+    load_shedder.update_stale_message_cutoffs(0.2, 0.0, 10**12)
     assert load_shedder.shed_if_received_before_ns == 0  # a burst that one iteration has drained
-    load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
+    load_shedder.update_stale_message_cutoffs(0.2, 0.2, 10**12)
     assert load_shedder.shed_if_received_before_ns == 10**12 - 50_000_000
     assert load_shedder.drop_if_received_before_ns == 0
     verdicts = []
@@ -268,11 +270,11 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
     assert verdicts == [VERDICT_ADMIT, VERDICT_ADMIT, VERDICT_REJECT, VERDICT_REJECT]
     load_shedder.classify_message_age(0)  # unknown arrival time
     assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == VERDICT_ADMIT
-    load_shedder.set_age_cutoffs(0.6, 0.6, 10**12)
+    load_shedder.update_stale_message_cutoffs(0.6, 0.6, 10**12)
     for age_ms, verdict in ((450, VERDICT_REJECT), (550, VERDICT_DROP)):
         load_shedder.classify_message_age(10**12 - age_ms * 10**6)
         assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == verdict
-    load_shedder.set_age_cutoffs(0.0, 0.0, 10**12)
+    load_shedder.update_stale_message_cutoffs(0.0, 0.0, 10**12)
     assert not load_shedder.is_message_too_old_to_serve
     assert not load_shedder.is_message_too_old_for_503
     assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0) == VERDICT_ADMIT, (
@@ -429,16 +431,14 @@ def test_previous_interval_is_weighted_by_its_remaining_overlap(previous, curren
 def test_a_share_is_spread_evenly(first, part, whole):
     """Any run of consecutive numbers admits the given fraction, give or take a few."""
     run = 500
-    admitted = sum(
-        is_in_sample_fraction(number, part, whole) for number in range(first, first + run)
-    )
+    admitted = sum(is_sampled(number, part, whole) for number in range(first, first + run))
     assert abs(admitted - run * min(part / whole, 1)) <= 4
 
 
 def test_full_share_admits_all_and_zero_share_none():
-    assert all(is_in_sample_fraction(number, 7, 7) for number in range(1000))
-    assert not any(is_in_sample_fraction(number, 0, 7) for number in range(1000))
-    assert is_in_sample_fraction(2**32 - 1, 2**32 - 1, 2**32 - 1)
+    assert all(is_sampled(number, 7, 7) for number in range(1000))
+    assert not any(is_sampled(number, 0, 7) for number in range(1000))
+    assert is_sampled(2**32 - 1, 2**32 - 1, 2**32 - 1)
 
 
 def test_algorithm_names_are_case_insensitive_and_accept_the_old_alias():

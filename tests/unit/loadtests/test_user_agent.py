@@ -12,7 +12,7 @@ from loadtests.phones.wire import (
     RINGING_TIMEOUT_S,
     TRANSACTION_TIMEOUT_S,
     Dialog,
-    Packet,
+    ReceivedSipMessage,
     RetransmissionTimers,
     SharedPhoneSocket,
     build_cancel_or_failure_ack,
@@ -37,13 +37,13 @@ def call() -> OutgoingCall:
     )
 
 
-def parsed(text: str) -> Packet:
-    """Return the text as a `Packet`, asserting that the server's parser accepts it."""
+def parsed(text: str) -> ReceivedSipMessage:
+    """Return the text as a `ReceivedSipMessage`, asserting that the server's parser accepts it."""
     assert parse(text.encode()).is_request
-    return Packet(text.encode())
+    return ReceivedSipMessage(text.encode())
 
 
-def target(packet: Packet) -> str:
+def target(packet: ReceivedSipMessage) -> str:
     return packet.start_line.split(" ")[1]
 
 
@@ -117,7 +117,7 @@ def test_digest_as_in_rfc_7616(algorithm):
     credentials = Credentials("Mufasa", "Circle of Life")
     nonce = "7ypf/xlj9XXwfDPEoM4URrv/xwf94BcCAzFZH4GiTo0v"
     challenge = f'realm="http-auth@example.org", qop="auth, auth-int", nonce="{nonce}"'
-    answer = Packet(
+    answer = ReceivedSipMessage(
         "SIP/2.0 401 Unauthorized\r\n"
         f"WWW-Authenticate: Digest algorithm=SHA-512-256, {challenge}\r\n"
         f'WWW-Authenticate: Digest algorithm={algorithm}, {challenge}, opaque="op"\r\n\r\n'.encode()
@@ -136,17 +136,17 @@ def test_challenge_with_an_unknown_algorithm_is_not_accepted():
     challenge = (
         b'SIP/2.0 407 No\r\nProxy-Authenticate: Digest realm="x", nonce="y", algorithm=X\r\n\r\n'
     )
-    assert not Credentials("a", "b").store_challenge(Packet(challenge))
+    assert not Credentials("a", "b").store_challenge(ReceivedSipMessage(challenge))
 
 
-def answered(text: str, address: str = "192.0.2.2:5080") -> Packet:
+def answered(text: str, address: str = "192.0.2.2:5080") -> ReceivedSipMessage:
     """Return the callee's 200 OK, record-routed through two proxies."""
     routes = "Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\n"
-    invite = Packet(text.replace("Max-Forwards", f"{routes}Max-Forwards", 1).encode())
+    invite = ReceivedSipMessage(text.replace("Max-Forwards", f"{routes}Max-Forwards", 1).encode())
     challenge = build_response(
         socket_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>"
     )
-    return Packet(challenge.encode())
+    return ReceivedSipMessage(challenge.encode())
 
 
 def test_ack_and_bye_follow_the_route_set(call):
@@ -163,7 +163,7 @@ def test_ack_and_bye_follow_the_route_set(call):
         assert packet.header_values("route") == ["<sip:p1;lr>", "<sip:p2;lr>"]
         assert packet.get("to").endswith(";tag=totag")
         assert packet.get("cseq") == cseq
-        assert packet.branch != Packet(invite.encode()).branch
+        assert packet.branch != ReceivedSipMessage(invite.encode()).branch
 
 
 def test_a_re_invite_does_not_change_the_route(call):
@@ -177,7 +177,7 @@ def test_a_re_invite_does_not_change_the_route(call):
 def test_callee_builds_its_bye_from_the_invite(call):
     routes = "Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\n"
     text = call.transaction.request_text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
-    invite = Packet(text.encode())
+    invite = ReceivedSipMessage(text.encode())
     bye = parsed(
         Dialog.for_callee(invite, "totag").build_in_dialog_request(call.phone_socket, "BYE")
     )

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.registrar import save
-from proxy.registrar.binding import Binding, LocationErrorCounts, decode
+from proxy.registrar.binding import Binding, LocationErrorCounts, decode_bindings
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import RegisterResult
@@ -67,7 +67,7 @@ class Registrar:
 
     def bindings(self, aor: bytes = AOR) -> list[Binding]:
         payload = self.table.read_with_commit_stamp(aor)[0]
-        return [] if payload is None else decode(payload)
+        return [] if payload is None else decode_bindings(payload)
 
     def contacts(self, aor: bytes = AOR) -> list[bytes]:
         return [binding.contact for binding in self.bindings(aor)]

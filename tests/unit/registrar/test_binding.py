@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import CorruptRecord
-from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
+from proxy.registrar.binding import Binding, LocationErrorCounts, decode_bindings, encode_bindings
 from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES, TOMBSTONE_FLAG
 from proxy.registrar.lookup import lookup
 from proxy.registrar.record import (
-    amount_for_binding_count_gauge,
     binding_count,
+    binding_count_for_statistics,
     build_contact_header_lines,
     copy_with_refreshed_binding,
     count_live_bindings,
@@ -90,8 +90,8 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocationTable]:
 
 @given(st.lists(bindings(), min_size=1, max_size=5))
 def test_round_trip(stored):
-    payload = encode(stored)
-    read = decode(payload)
+    payload = encode_bindings(stored)
+    read = decode_bindings(payload)
     for old, new in zip(stored, read, strict=True):
         for name in (
             *STRINGS,
@@ -104,40 +104,40 @@ def test_round_trip(stored):
         ):
             assert getattr(old, name) == getattr(new, name), name
     assert read == stored
-    assert encode(read) == payload
+    assert encode_bindings(read) == payload
     assert binding_count(payload) == len(stored)
     assert highest_replication_version(payload, len(stored)) == max(
         b.replication_version for b in stored
     )
     assert next_cleanup_time(payload, len(stored)) == min(map(due, stored))
     units = sum(not b.flags & TOMBSTONE_FLAG for b in stored)
-    assert amount_for_binding_count_gauge(payload, len(stored)) == (
+    assert binding_count_for_statistics(payload, len(stored)) == (
         units or COUNT_INCREMENT_PER_UNREGISTERED_AOR
     )
     assert count_live_bindings(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
 
 
 def test_typical_binding_fits_in_330_bytes():
-    assert len(encode([phone()])) <= 330
+    assert len(encode_bindings([phone()])) <= 330
 
 
 def test_fields_of_a_later_version_are_preserved():
     binding, two = phone(), phone()
     two.contact, two.extension_fields = b"sip:other@198.51.100.2", {b"colour": b"\0\xff", b"": b""}
     for order in ([binding, two], [two, binding]):
-        payload = encode(order)
-        assert decode(payload) == order
+        payload = encode_bindings(order)
+        assert decode_bindings(payload) == order
         at = find_contact_offset(payload, 2, two.contact)
-        assert decode(copy_with_refreshed_binding(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[
+        assert decode_bindings(copy_with_refreshed_binding(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[
             order.index(two)
         ].extension_fields
     binding.contact, binding.extension_fields = (
         two.contact,
         dict(reversed(two.extension_fields.items())),
     )
-    assert encode([binding]) == encode([two]), "nodes compare the encoded bytes"
-    cut = encode([two])[:-1]
-    (read,) = decode(cut[:4] + len(cut).to_bytes(4, "little") + cut[8:])
+    assert encode_bindings([binding]) == encode_bindings([two]), "nodes compare the encoded bytes"
+    cut = encode_bindings([two])[:-1]
+    (read,) = decode_bindings(cut[:4] + len(cut).to_bytes(4, "little") + cut[8:])
     assert (read.contact, read.extension_fields) == (two.contact, {}), (
         "unreadable extensions do not lose the contact"
     )
@@ -146,7 +146,7 @@ def test_fields_of_a_later_version_are_preserved():
 def test_patching_is_encoding_with_those_fields_changed():
     binding, two = phone(), phone()
     two.contact, two.is_unresponsive = b"sip:other@198.51.100.2", True
-    payload = encode([binding, two])
+    payload = encode_bindings([binding, two])
     at = find_contact_offset(payload, 2, two.contact)
     two.is_unresponsive = False  # a refresh clears the flag
     two.replication_version, two.expires_at, two.cseq, two.modified_at = 99 << 16, 3_000, 6, 1_500
@@ -155,13 +155,13 @@ def test_patching_is_encoding_with_those_fields_changed():
         patched = copy_with_refreshed_binding(
             payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7
         )
-        assert patched == encode([binding, two])
+        assert patched == encode_bindings([binding, two])
 
 
 def test_a_contact_is_found_by_its_bytes():
     binding, two = phone(), phone()
     two.contact = binding.contact[:-1] + b"c"
-    payload = encode([binding, two])
+    payload = encode_bindings([binding, two])
     assert find_contact_offset(payload, 2, binding.contact) == 8
     assert find_contact_offset(payload, 2, two.contact) == 64
     assert find_contact_offset(payload, 2, b"sip:nobody@example.com") == -1
@@ -177,7 +177,7 @@ def due(binding: Binding) -> int:
 
 @given(st.data())
 def test_corruption_never_raises_out_of_a_reader(shared, data):
-    payload = bytearray(encode([phone(), phone()]))
+    payload = bytearray(encode_bindings([phone(), phone()]))
     for _ in range(data.draw(st.integers(1, 8))):
         payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     cut = data.draw(st.one_of(st.just(len(payload)), st.integers(0, len(payload))))
@@ -188,7 +188,7 @@ def test_corruption_never_raises_out_of_a_reader(shared, data):
     assert (faults.corrupt_records == 1) is (binding_count(broken) < 0)
     assert len(targets) <= max(binding_count(broken), 0)
     try:
-        read = decode(broken)
+        read = decode_bindings(broken)
     except CorruptRecord:
         assert binding_count(broken) == -1
     else:
@@ -197,21 +197,22 @@ def test_corruption_never_raises_out_of_a_reader(shared, data):
 
 
 # a version that no clock can reach
-IMPOSSIBLE_VERSION = encode([phone()])[:8] + b"\xff" * 8 + encode([phone()])[16:]
+IMPOSSIBLE_VERSION = encode_bindings([phone()])[:8] + b"\xff" * 8 + encode_bindings([phone()])[16:]
 
 
 @pytest.mark.parametrize(
-    "broken", [b"", bytes(8), b"\1\0\0\0\x08\0\0\0", encode([phone()]) + b"x", IMPOSSIBLE_VERSION]
+    "broken",
+    [b"", bytes(8), b"\1\0\0\0\x08\0\0\0", encode_bindings([phone()]) + b"x", IMPOSSIBLE_VERSION],
 )
 def test_invalid_record_is_rejected(broken):
     assert binding_count(broken) == -1
     with pytest.raises(CorruptRecord):
-        decode(broken)
+        decode_bindings(broken)
 
 
 def test_all_layout_fields_of_a_record_are_validated():
     """These are format, binding count, length, and each binding's string offset and lengths."""
-    payload = encode([phone(), phone()])
+    payload = encode_bindings([phone(), phone()])
     raised = [
         payload[:at] + bytes([payload[at] + 1 & 255]) + payload[at + 1 :] for at in range(120)
     ]
@@ -236,10 +237,10 @@ def test_record_size_limits(count, name, value, fits):
     binding = phone()
     setattr(binding, name, b"x" * value if name == "contact" else value)
     if fits:
-        assert decode(encode([binding] * count)) == [binding] * count
+        assert decode_bindings(encode_bindings([binding] * count)) == [binding] * count
     else:
         with pytest.raises(CorruptRecord):
-            encode([binding] * count)
+            encode_bindings([binding] * count)
 
 
 @pytest.mark.parametrize(
@@ -255,7 +256,7 @@ def test_contact_lines():
     binding.q, binding.reg_id = 500, 70_000
     two.contact, two.instance, two.expires_at = b"sip:bob@198.51.100.2", b"", 0
     expired.expires_at = 1_000
-    assert build_contact_header_lines(encode([binding, two, expired]), 3, 1_000) == (
+    assert build_contact_header_lines(encode_bindings([binding, two, expired]), 3, 1_000) == (
         b"Contact: <sip:alice@192.168.1.10:5060;transport=udp;ob>;q=0.5;expires=1000"
         b';+sip.instance="<urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6>";reg-id=70000\r\n'
         b"Contact: <sip:bob@198.51.100.2>;expires=3600\r\n"
@@ -265,5 +266,5 @@ def test_contact_lines():
 def test_permanent_binding_is_counted_and_never_expires():
     binding, two = phone(), phone()
     two.expires_at = 0
-    payload = encode([binding, two])
+    payload = encode_bindings([binding, two])
     assert (count_live_bindings(payload, 2, 1_999), next_cleanup_time(payload, 2)) == (2, 2_000)

@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
 from proxy.registrar.replica import BindingsCodec, binding_merge_key
 from proxy.registrar.tombstones import binding_key
@@ -61,7 +61,7 @@ def as_record(bindings: list[Binding]) -> bytes:
             for name, one in names.items()
             if (one.replication_version, one.origin_node) >= floor
         }
-    return encode(list(names.values()))
+    return encode_bindings(list(names.values()))
 
 
 RECORDS = st.lists(BINDINGS, min_size=1, max_size=4).map(as_record)
@@ -69,34 +69,39 @@ RECORDS = st.lists(BINDINGS, min_size=1, max_size=4).map(as_record)
 
 def have_same_bindings(a: bytes, b: bytes) -> bool:
     """Return True if two records hold the same bindings, in any order."""
-    return sorted(encode([item]) for item in decode(a)) == sorted(
-        encode([item]) for item in decode(b)
+    return sorted(encode_bindings([item]) for item in decode_bindings(a)) == sorted(
+        encode_bindings([item]) for item in decode_bindings(b)
     )
 
 
 def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
-    wildcard = encode([binding(WILDCARD_CONTACT, version=5, flags=TOMBSTONE_FLAG, expires=1)])
+    wildcard = encode_bindings(
+        [binding(WILDCARD_CONTACT, version=5, flags=TOMBSTONE_FLAG, expires=1)]
+    )
     old, new = binding(b"sip:a", version=4), binding(b"sip:b", version=6)
     assert (
         CODEC.live_and_tombstone_fingerprints(wildcard)[0]
-        == CODEC.live_and_tombstone_fingerprints(encode([old]))[1]
+        == CODEC.live_and_tombstone_fingerprints(encode_bindings([old]))[1]
         == 0
     )
-    assert CODEC.merge(encode([old]), wildcard) is wildcard
-    assert CODEC.merge(wildcard, encode([old])) is wildcard
-    both = CODEC.merge(encode([old, new]), wildcard)
-    assert [item.contact for item in decode(both)] == [WILDCARD_CONTACT, b"sip:b"]
-    assert CODEC.merge(both, encode([old])) is both
-    assert CODEC.copy_without_expired_entries(both, 1, 0, 0, 6) == encode([new])
+    assert CODEC.merge(encode_bindings([old]), wildcard) is wildcard
+    assert CODEC.merge(wildcard, encode_bindings([old])) is wildcard
+    both = CODEC.merge(encode_bindings([old, new]), wildcard)
+    assert [item.contact for item in decode_bindings(both)] == [WILDCARD_CONTACT, b"sip:b"]
+    assert CODEC.merge(both, encode_bindings([old])) is both
+    assert CODEC.copy_without_expired_entries(both, 1, 0, 0, 6) == encode_bindings([new])
     for origin, left in ((1, 1), (2, 2)):  # for equal versions, the origin decides the order
-        star = encode([binding(WILDCARD_CONTACT, origin=2, flags=TOMBSTONE_FLAG)])
-        assert len(decode(CODEC.merge(encode([binding(origin=origin)]), star))) == left
-    stale = encode([*decode(wildcard), old])
-    assert CODEC.merge(encode([binding(b"sip:c", 3)]), stale) == wildcard
-    assert CODEC.merge(stale, encode([binding(b"sip:c", 3)])) == wildcard
+        star = encode_bindings([binding(WILDCARD_CONTACT, origin=2, flags=TOMBSTONE_FLAG)])
+        assert (
+            len(decode_bindings(CODEC.merge(encode_bindings([binding(origin=origin)]), star)))
+            == left
+        )
+    stale = encode_bindings([*decode_bindings(wildcard), old])
+    assert CODEC.merge(encode_bindings([binding(b"sip:c", 3)]), stale) == wildcard
+    assert CODEC.merge(stale, encode_bindings([binding(b"sip:c", 3)])) == wildcard
     # without REMOVED it is a plain contact, not a wildcard
-    by_hand = encode([binding(WILDCARD_CONTACT, version=5)])
-    assert len(decode(CODEC.merge(encode([old]), by_hand))) == 2
+    by_hand = encode_bindings([binding(WILDCARD_CONTACT, version=5)])
+    assert len(decode_bindings(CODEC.merge(encode_bindings([old]), by_hand))) == 2
 
 
 def test_merge_orders_by_version_then_origin_then_removal():
@@ -107,10 +112,12 @@ def test_merge_orders_by_version_then_origin_then_removal():
         (2, 2, TOMBSTONE_FLAG, b"a"),
     )
     records = [
-        encode([binding(version=version, origin=origin, flags=flags, call_id=call_id)])
+        encode_bindings([binding(version=version, origin=origin, flags=flags, call_id=call_id)])
         for version, origin, flags, call_id in (*states, (2, 2, TOMBSTONE_FLAG, b"b"))
     ]
-    records.append(encode([binding(version=2, origin=2, flags=TOMBSTONE_FLAG | 1, call_id=b"b")]))
+    records.append(
+        encode_bindings([binding(version=2, origin=2, flags=TOMBSTONE_FLAG | 1, call_id=b"b")])
+    )
     for lower, higher in pairwise(records):
         assert CODEC.merge(lower, higher) is CODEC.merge(higher, lower) is higher
 
@@ -138,27 +145,27 @@ def test_merged_record_is_valid_and_loses_nothing(a, b):
     merged = CODEC.merge(a, b)
     assert CODEC.is_valid_body(merged)
     assert CODEC.highest_replication_version(a) == max(
-        item.replication_version for item in decode(a)
+        item.replication_version for item in decode_bindings(a)
     )
     assert CODEC.highest_replication_version(merged) == max(
         CODEC.highest_replication_version(a), CODEC.highest_replication_version(b)
     )
     both: dict[bytes, tuple[int, int]] = {}
     for record in (a, b):
-        for i, one in enumerate(decode(record)):
+        for i, one in enumerate(decode_bindings(record)):
             name = binding_merge_key(record, 8 + 56 * i)
             assert name == binding_key(one)
             both[name] = max(both.get(name, (0, 0)), (one.replication_version, one.origin_node))
     floor = both.get(WILDCARD_CONTACT, (0, 0))
     left = {name: version for name, version in both.items() if version >= floor}
-    versions = [(item.replication_version, item.origin_node) for item in decode(merged)]
+    versions = [(item.replication_version, item.origin_node) for item in decode_bindings(merged)]
     assert {binding_merge_key(merged, 8 + 56 * i): each for i, each in enumerate(versions)} == left
 
 
 @given(RECORDS, RECORDS)
 def test_fingerprints_depend_on_versions_but_not_on_order(a, b):
     assert CODEC.live_and_tombstone_fingerprints(
-        encode(decode(a)[::-1])
+        encode_bindings(decode_bindings(a)[::-1])
     ) == CODEC.live_and_tombstone_fingerprints(a)
 
     def essence(record: bytes) -> set[tuple[object, ...]]:
@@ -170,7 +177,7 @@ def test_fingerprints_depend_on_versions_but_not_on_order(a, b):
                 o.expires_at,
                 o.flags & TOMBSTONE_FLAG,
             )
-            for i, o in enumerate(decode(record))
+            for i, o in enumerate(decode_bindings(record))
         }
 
     assert (
@@ -194,7 +201,7 @@ def test_delta_record_is_restored_only_from_matching_strings(a, b, noise):
 
 @given(st.binary(min_size=64, max_size=160))
 def test_random_delta_record_never_restores_to_an_invalid_record(noise):
-    local = encode([binding()])
+    local = encode_bindings([binding()])
     for body in (b"\2" + noise, b"\2\1" + bytes(2) + (72).to_bytes(4, "little") + noise[:64]):
         if CODEC.is_valid_body(body):
             assert CODEC.expand_delta(body, local) is None or CODEC.is_valid_body(
@@ -204,15 +211,15 @@ def test_random_delta_record_never_restores_to_an_invalid_record(noise):
 
 def test_refresh_is_encoded_as_a_delta_record():
     """The receiver needs only the same strings to restore it."""
-    local = encode([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
-    remote = encode([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
+    local = encode_bindings([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
+    remote = encode_bindings([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
     assert CODEC.hash_part_unchanged_by_refresh(local) == CODEC.hash_part_unchanged_by_refresh(
         remote
     )
     delta = CODEC.encode_delta(remote, CODEC.hash_part_unchanged_by_refresh(remote))
     assert len(delta) == 8 + 2 * 56 + 8
     assert CODEC.expand_delta(delta, local) == remote
-    moved = encode([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
+    moved = encode_bindings([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
     assert CODEC.hash_part_unchanged_by_refresh(moved) != CODEC.hash_part_unchanged_by_refresh(
         local
     )
@@ -226,7 +233,9 @@ def test_refresh_is_encoded_as_a_delta_record():
 
 def test_malformed_delta_records_are_rejected():
     def delta(*versions: int) -> bytes:
-        record = encode([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
+        record = encode_bindings(
+            [binding(b"sip:%d" % n, version) for n, version in enumerate(versions)]
+        )
         return CODEC.encode_delta(record, CODEC.hash_part_unchanged_by_refresh(record))
 
     good = delta(1, 2)
@@ -238,7 +247,7 @@ def test_malformed_delta_records_are_rejected():
 
 
 def test_wrong_string_lengths_are_detected_on_restore():
-    local = encode([binding(b"sip:a", 5)])
+    local = encode_bindings([binding(b"sip:a", 5)])
     delta = bytearray(CODEC.encode_delta(local, CODEC.hash_part_unchanged_by_refresh(local)))
     delta[8 + 38] = 200  # the length of the contact
     assert CODEC.is_valid_body(bytes(delta))
@@ -246,28 +255,28 @@ def test_wrong_string_lengths_are_detected_on_restore():
 
 
 def test_unreadable_record_loses_the_merge():
-    good = encode([binding()])
+    good = encode_bindings([binding()])
     assert CODEC.merge(b"broken", good) is good
     assert CODEC.merge(good, b"broken") is good
 
 
 def test_malformed_records_are_rejected():
-    good = encode([binding()])
+    good = encode_bindings([binding()])
     assert CODEC.is_valid_body(good)
     for wrong in (
         b"",
         good[:-1],
         good + b"x",
-        encode([binding(version=0)]),
-        encode([binding(origin=0)]),
-        encode([binding(b"")]),
-        encode([binding(), binding(b"sip:second", origin=0)]),
+        encode_bindings([binding(version=0)]),
+        encode_bindings([binding(origin=0)]),
+        encode_bindings([binding(b"")]),
+        encode_bindings([binding(), binding(b"sip:second", origin=0)]),
     ):
         assert not CODEC.is_valid_body(wrong)
 
 
 def test_prune_gives_bindings_of_other_nodes_a_grace_period():
-    record = encode(
+    record = encode_bindings(
         [
             binding(b"sip:mine", origin=1, expires=100),
             binding(b"sip:theirs", origin=2, expires=100),
@@ -278,23 +287,26 @@ def test_prune_gives_bindings_of_other_nodes_a_grace_period():
 
     def left(now_s: int, before: int) -> list[bytes]:
         remaining = CODEC.copy_without_expired_entries(record, 1, now_s, 5, before)
-        return [item.contact for item in decode(remaining)] if remaining else []
+        return [item.contact for item in decode_bindings(remaining)] if remaining else []
 
     assert CODEC.copy_without_expired_entries(record, 1, 99, 5, 7) is record
     assert left(100, 7) == [b"sip:theirs", b"sip:ever", b"sip:gone"]
     assert left(105, 7) == [b"sip:ever", b"sip:gone"]
     assert left(105, 8) == [b"sip:ever"]
-    assert CODEC.copy_without_expired_entries(encode([binding(expires=9)]), 1, 10, 5, 0) is None
+    assert (
+        CODEC.copy_without_expired_entries(encode_bindings([binding(expires=9)]), 1, 10, 5, 0)
+        is None
+    )
 
 
 def test_joining_a_peer_record_with_the_local_one():
     """Peers need the result only if it contains parts of both records."""
     form, cutoffs = BindingsCodec(), (1, 102, 5, 0)
     old, new, other = (
-        encode([binding(*arguments)]) for arguments in ((b"a", 1), (b"a", 2), (b"b", 1))
+        encode_bindings([binding(*arguments)]) for arguments in ((b"a", 1), (b"a", 2), (b"b", 1))
     )
-    both = encode([binding(b"a", 2), binding(b"b", 1)])
-    own, remote = (encode([binding(origin=origin, expires=100)]) for origin in (1, 2))
+    both = encode_bindings([binding(b"a", 2), binding(b"b", 1)])
+    own, remote = (encode_bindings([binding(origin=origin, expires=100)]) for origin in (1, 2))
     for local, received, becomes, mixed in (
         (other, new, both, True),
         (new, old, None, False),
@@ -315,12 +327,12 @@ def test_joining_a_peer_record_with_the_local_one():
 
 def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
     half = MAX_BINDINGS // 2 + 1
-    local = encode([binding(b"sip:%03d" % n, 9) for n in range(half)])
-    remote = encode(
+    local = encode_bindings([binding(b"sip:%03d" % n, 9) for n in range(half)])
+    remote = encode_bindings(
         [binding(b"sip:%03d" % n, 10, flags=TOMBSTONE_FLAG) for n in range(half, 2 * half)]
     )
-    wildcard = encode([binding(WILDCARD_CONTACT, 8, flags=TOMBSTONE_FLAG)])
-    bindings = decode(CODEC.merge(CODEC.merge(local, wildcard), remote))
+    wildcard = encode_bindings([binding(WILDCARD_CONTACT, 8, flags=TOMBSTONE_FLAG)])
+    bindings = decode_bindings(CODEC.merge(CODEC.merge(local, wildcard), remote))
     assert len(bindings) == MAX_BINDINGS
     assert sum(not item.flags & TOMBSTONE_FLAG for item in bindings) == half
     assert WILDCARD_CONTACT in [item.contact for item in bindings], (
@@ -329,18 +341,18 @@ def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
 
 
 def test_excess_bindings_of_equal_version_are_dropped_deterministically():
-    local = encode([binding(b"sip:%03d" % n, origin=1) for n in range(200)])
-    remote = encode([binding(b"sip:%03d" % n, origin=2) for n in range(200, 400)])
-    remaining = [item.contact for item in decode(CODEC.merge(local, remote))]
+    local = encode_bindings([binding(b"sip:%03d" % n, origin=1) for n in range(200)])
+    remote = encode_bindings([binding(b"sip:%03d" % n, origin=2) for n in range(200, 400)])
+    remaining = [item.contact for item in decode_bindings(CODEC.merge(local, remote))]
     assert remaining == [b"sip:%03d" % n for n in (*range(MAX_BINDINGS - 200), *range(200, 400))]
 
 
 def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
     dead = [binding(b"sip:%d-" % n + b"x" * 480, n + 1, flags=TOMBSTONE_FLAG) for n in range(120)]
     alive = [binding(b"sip:me", 1)]
-    merged = CODEC.merge(encode(dead[:60] + alive), encode(dead[60:]))
+    merged = CODEC.merge(encode_bindings(dead[:60] + alive), encode_bindings(dead[60:]))
     assert len(merged) <= 60_000
-    bindings = decode(merged)
+    bindings = decode_bindings(merged)
     assert b"sip:me" in [item.contact for item in bindings]
     versions = sorted(item.replication_version for item in bindings if item.flags & TOMBSTONE_FLAG)
     assert versions[-1] == 120
@@ -350,8 +362,10 @@ def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
 def test_extension_fields_stay_with_their_contact():
     one, two, three = binding(b"sip:1", 5), binding(b"sip:2", 6), binding(b"sip:3", 7)
     one.extension_fields, three.extension_fields = {b"colour": b"red"}, {b"colour": b"blue" * 100}
-    merged = CODEC.merge(encode([one, two]), encode([three, binding(b"sip:2", 8)]))
-    assert [item.extension_fields for item in decode(merged)] == [
+    merged = CODEC.merge(
+        encode_bindings([one, two]), encode_bindings([three, binding(b"sip:2", 8)])
+    )
+    assert [item.extension_fields for item in decode_bindings(merged)] == [
         one.extension_fields,
         {},
         three.extension_fields,
@@ -359,12 +373,16 @@ def test_extension_fields_stay_with_their_contact():
     assert CODEC.is_valid_body(merged)
     without = binding(b"sip:1", 5)  # as forwarded by a 0.1.0 node
     assert (
-        decode(CODEC.merge(encode([without]), encode([one])))[0].extension_fields
+        decode_bindings(CODEC.merge(encode_bindings([without]), encode_bindings([one])))[
+            0
+        ].extension_fields
         == one.extension_fields
     )
     assert (
-        decode(CODEC.merge(encode([one]), encode([without])))[0].extension_fields
+        decode_bindings(CODEC.merge(encode_bindings([one]), encode_bindings([without])))[
+            0
+        ].extension_fields
         == one.extension_fields
     )
-    broken = encode([one])[:-1] + b"red and more"
+    broken = encode_bindings([one])[:-1] + b"red and more"
     assert not CODEC.is_valid_body(broken[:4] + len(broken).to_bytes(4, "little") + broken[8:])

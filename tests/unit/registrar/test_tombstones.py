@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.limits import bounds
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
 from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN_FIELD, TOMBSTONE_FLAG
 from proxy.registrar.lookup import lookup
@@ -155,8 +155,8 @@ def test_removing_an_unknown_contact_leaves_a_tombstone(node):
     assert tombstone_keys(node) == [C1, b"<urn:uuid:a>\x001"]
     remote = Binding(C1, b"c1@phone", 1)
     remote.replication_version, remote.origin_node = (NOW * 1000 - 5) << 16, 8
-    merged = CODEC.merge(record(node), encode([remote]))
-    assert all(binding.flags & TOMBSTONE_FLAG for binding in decode(merged))
+    merged = CODEC.merge(record(node), encode_bindings([remote]))
+    assert all(binding.flags & TOMBSTONE_FLAG for binding in decode_bindings(merged))
 
 
 def test_retransmitted_register_writes_nothing(node):
@@ -252,7 +252,7 @@ def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
     (local,) = node.bindings()
     local.expires_at = NOW
     node.table.commit(
-        AOR, node.table.read_with_commit_stamp(AOR)[1], encode([local, remote]), NOW, 2
+        AOR, node.table.read_with_commit_stamp(AOR)[1], encode_bindings([local, remote]), NOW, 2
     )
     assert expire_bindings(node.table, AOR, BindingExpiryCutoffs(7, NOW, 5, 0)) == 1
     assert live(node) == [C1]

@@ -40,7 +40,7 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_REPLAYED, NonceTable
 from proxy.shm.outbox import EventOutbox, UndeliveredEvent
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 from proxy.shm.pipes import REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
@@ -55,7 +55,7 @@ pytestmark = pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --
 
 STORES = ("put", "add", "swap", "claim", "unlock")
 LOADS = ("equals", "copy", "unchanged")
-TIMING = PipeTiming(is_limit_per_interval_not_second=True)
+TIMING = RateLimitTiming(is_limit_per_interval_not_second=True)
 NOW = 1_000
 TRUNK, COLLIDING = b"trunk", b"p373"  # these hash to the same slot
 OLD, NEW, FOREIGN = b"old" * 20, b"new" * 20, b"foe" * 20

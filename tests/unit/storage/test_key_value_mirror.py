@@ -18,7 +18,7 @@ import pytest
 from proxy.limits import counters as counter_ids
 from proxy.limits.counters import REDIS_SLOW_QUERIES, REDIS_TOTAL_QUERIES
 from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.shm.process_table import ProcessTable
 from tests.support.storage.key_value_store import ALICE, Contents, MemoryStore, Server, contact, put
@@ -68,7 +68,7 @@ def users_in(server: Server) -> set[str]:
         record = decode_location_document(document)
         assert record is not None
         assert read_document_version(document) == compute_document_version(record)
-        if any(not binding.flags & TOMBSTONE_FLAG for binding in decode(record)):
+        if any(not binding.flags & TOMBSTONE_FLAG for binding in decode_bindings(record)):
             users.add(key.partition(b"@")[0].decode())
     return users
 
@@ -131,9 +131,9 @@ def test_expired_contact_is_not_resurrected(make_network, server):
         assert node.write()
         node.mirror.queue_all_records()
     assert len(server.primary.written) == 1
-    assert [each.contact for each in decode(one.table.read_with_commit_stamp(ALICE)[0])] == [
-        long.contact
-    ]
+    assert [
+        each.contact for each in decode_bindings(one.table.read_with_commit_stamp(ALICE)[0])
+    ] == [long.contact]
 
 
 @pytest.mark.parametrize(("ahead_s", "is_accepted"), [(80_000, True), (90_000, False)])
@@ -218,7 +218,7 @@ def test_full_node_does_not_remove_a_contact_it_cannot_load(make_network, server
     def stored() -> dict[bytes, int]:
         record = decode_location_document(server.primary.documents[b"alice@example.com"])
         assert record is not None
-        return {binding.contact: binding.cseq for binding in decode(record)}
+        return {binding.contact: binding.cseq for binding in decode_bindings(record)}
 
     for _ in range(2):
         network.register(small, "alice", True, "<sip:desk@192.0.2.7>")
@@ -240,7 +240,7 @@ def test_node_does_not_remove_a_contact_it_cannot_load_right_now(make_network, s
         table.lock_stripe(table.hash_key(key) & table.lock_stripe_mask)
         assert one.write()
         table.arena.unlock(table.stripe_lock_offset(table.hash_key(key)))
-        stored = decode(decode_location_document(server.primary.documents[key]))
+        stored = decode_bindings(decode_location_document(server.primary.documents[key]))
         assert sorted(binding.cseq for binding in stored) == [1, network.cseq]
     assert (one.errors[0][0], one.errors[0][1]["key"]) == ("row not loaded", key)
 
@@ -351,7 +351,7 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
     other.mirror.poll_remote_changes()
     contacts = {
         binding.contact
-        for binding in decode(other.table.read_with_commit_stamp(b"u0@example.com")[0])
+        for binding in decode_bindings(other.table.read_with_commit_stamp(b"u0@example.com")[0])
     }
     assert contacts == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
 
@@ -360,7 +360,7 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     binding = Binding(b"sip:alice@192.0.2.7", b"call", 1)
     binding.replication_version, binding.origin_node = 5 << 16, 1
     binding.expires_at = 1_797_741_000
-    record = encode([binding])
+    record = encode_bindings([binding])
     version, text, ends_at = encode_location_document(
         record, compute_document_version(record), 7_200
     )
@@ -370,10 +370,10 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     assert binding.expires_at < ends_at < binding.expires_at + 3_600
     assert decode_location_document(text) == record
     binding.expires_at = 0
-    _, text, ends_at = encode_location_document(encode([binding]), version, 7_200)
+    _, text, ends_at = encode_location_document(encode_bindings([binding]), version, 7_200)
     assert (b'"never"' in text, ends_at) == (True, 0)
     binding.flags = TOMBSTONE_FLAG
-    _, text, ends_at = encode_location_document(encode([binding]), version, 7_200)
+    _, text, ends_at = encode_location_document(encode_bindings([binding]), version, 7_200)
     assert 7_200 <= ends_at < 10_800, "kept for as long as the binding could have lasted"
     assert b'"contacts":{}' in text
 
@@ -395,7 +395,8 @@ def test_document_expires_a_minute_after_its_last_binding_or_tombstone(order, ex
         binding.replication_version, binding.origin_node, binding.expires_at = 5_000 << 16, 1, until
     bindings[1].flags = TOMBSTONE_FLAG
     assert (
-        encode_location_document(encode(bindings[::order]), b"0" * 32, 7_200).expires_at == ends_at
+        encode_location_document(encode_bindings(bindings[::order]), b"0" * 32, 7_200).expires_at
+        == ends_at
     )
 
 
@@ -450,12 +451,12 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
         node.table.arena.unlock(node.table.stripe_lock_offset(node.table.hash_key(ALICE)))
     contacts = {
         binding.contact
-        for binding in decode(decode_location_document(server.primary.documents[ALICE]))
+        for binding in decode_bindings(decode_location_document(server.primary.documents[ALICE]))
     }
     assert contacts == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
     assert (node.write(), node.table.count) == (True, 1)
     commit_stamp = node.table.read_with_commit_stamp(ALICE)[1]
-    put(server, over, *decode(node.table.read_with_commit_stamp(ALICE)[0])), node.write()
+    put(server, over, *decode_bindings(node.table.read_with_commit_stamp(ALICE)[0])), node.write()
     assert node.table.read_with_commit_stamp(ALICE)[1] == commit_stamp, "nothing has changed"
     started_at = time.time()
     network.register(node, "alice", False, "*"), node.write()
@@ -505,4 +506,4 @@ def test_records_lost_by_the_store_are_rewritten(make_network, server, fault):
         put(server, *both, contact(b"over", 5, -1)), node.write()
         server.primary.documents.clear(), node.mirror.queue_changed_keys([ALICE])
     node.write(), node.write()
-    assert len(decode(decode_location_document(server.primary.documents[ALICE]))) == 2
+    assert len(decode_bindings(decode_location_document(server.primary.documents[ALICE]))) == 2

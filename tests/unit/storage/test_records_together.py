@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.registrar.binding import decode
+from proxy.registrar.binding import decode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from tests.support.storage.key_value_store import ALICE, MemoryStore, Server, contact, put
@@ -40,7 +40,7 @@ def store_contacts(node: Node, key: bytes, *ages_s: int) -> None:
 
 def counts(server: Server) -> list[int]:
     return [
-        len(decode(decode_location_document(text)))
+        len(decode_bindings(decode_location_document(text)))
         for _, text in sorted(server.primary.documents.items())
     ]
 

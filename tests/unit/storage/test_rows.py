@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from sqlalchemy.dialects import mysql
 
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.contact_id import INT63_MASK, contact_id, contact_ids, legacy_contact_id
 from proxy.registrar.layout import FLAG_BEHIND_NAT, TOMBSTONE_FLAG
@@ -42,7 +42,7 @@ from proxy.registrar.rows import (
     parse_kv_store,
     read_kv_store_version,
 )
-from proxy.registrar.tombstones import make_binding_tombstone, make_list_with_wildcard_binding
+from proxy.registrar.tombstones import make_binding_tombstone, make_wildcard_binding_list
 from proxy.shm.location_table import LocationTable
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage.queries import (
@@ -258,7 +258,7 @@ def test_opensips_row_for_a_contact_behind_nat(user):
 
 
 def test_a_tombstone_removes_what_is_older():
-    (wildcard,) = make_list_with_wildcard_binding()
+    (wildcard,) = make_wildcard_binding_list()
     for binding in (
         make_binding_tombstone(Fresh.binding(), 1, 1),
         make_binding_tombstone(wildcard, 1, 1),
@@ -525,7 +525,7 @@ def binding() -> Binding:
 
 
 def static_digest(source: Binding) -> int:
-    return digest_without_refreshed_fields(encode([source]))
+    return digest_without_refreshed_fields(encode_bindings([source]))
 
 
 def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
@@ -561,7 +561,7 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
     removed.flags |= TOMBSTONE_FLAG
     seen.add(static_digest(removed))
     assert len(seen) == 2 + len(numbers) + len(texts)
-    assert digest_without_refreshed_fields(encode([binding(), binding()])) == 0, (
+    assert digest_without_refreshed_fields(encode_bindings([binding(), binding()])) == 0, (
         "a record with two rows has no fast refresh"
     )
     assert digest_without_refreshed_fields(b"nonsense") == 0
@@ -624,7 +624,7 @@ def test_anything_but_a_plain_refresh_takes_the_slow_path(table, case):
     elif case == "elsewhere":
         again.origin_node = NODE + 1
         known = {AOR: KnownDatabaseRows((99, 5), static_digest(again))}
-    payload = encode([again, binding()] if case == "second" else [again])
+    payload = encode_bindings([again, binding()] if case == "second" else [again])
     if case == "removed":
         assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, [(AOR, None)])
         return

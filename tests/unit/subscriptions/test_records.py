@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_TABLE_RECORD
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.shm.location_table import LocationTable
 from proxy.subscriptions.subscriptions import (
     MAX_SUBSCRIPTION_RECORD_BYTES,
@@ -54,7 +54,7 @@ def test_subscriptions_with_same_call_id_but_other_tag_are_distinct(tmp_path):
 
 
 def test_corrupt_record_has_no_watchers():
-    assert decode_watchers(encode([watcher_named(b"1")])[:-9]) == []
+    assert decode_watchers(encode_bindings([watcher_named(b"1")])[:-9]) == []
 
 
 def test_later_write_has_higher_version_despite_slow_clock(tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cluster.store import ExpiryCutoffs
+from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_TABLE_RECORD, MAX_BLF_WATCHERS_PER_USER
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
@@ -37,7 +37,7 @@ class Node:
     def replicate_from(self, other, now=NOW):
         for key, body in other.subscriptions.table.scan(0, 100)[0]:
             self.store.merge_peer_record(
-                SUBSCRIPTIONS_TABLE_ID, key, body, ExpiryCutoffs(1, now, 5, 0)
+                SUBSCRIPTIONS_TABLE_ID, key, body, RecordExpiryCutoffs(1, now, 5, 0)
             )
 
     def watchers(self, now=NOW):

@@ -11,7 +11,7 @@ from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
 from proxy.transaction.layer import Transaction, TransactionLayer, TransactionUser
 from proxy.transaction.states import (
-    Stimulus,
+    TransactionEvent,
     TransactionMatchResult,
     TransactionState,
     TransactionStatisticIndex,
@@ -20,7 +20,7 @@ from proxy.transaction.timers import TimerConfig
 
 CALLER = Address.parse(b"192.0.2.1", 5060)
 CALLEE = Address.parse(b"192.0.2.2", 5060)
-TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
+TRANSPORT_ERROR = int(TransactionEvent.TRANSPORT_ERROR)
 
 
 class RecordingUser(TransactionUser):

@@ -9,17 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.constants import OWN_VIA_BRANCH_LENGTH
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.sip.message import Message, parse
 from proxy.transaction.matching import TransactionEntry, TransactionTable, server_transaction_key
 from proxy.transaction.states import (
     TRANSITION_TABLES,
-    TransactionMachine,
+    TransactionKind,
 )
 from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
 
 
-@pytest.mark.parametrize("machine", TransactionMachine)
+@pytest.mark.parametrize("machine", TransactionKind)
 def test_every_state_handles_every_stimulus(machine):
     stimuli = set().union(*TRANSITION_TABLES[machine].values())
     for state, row in TRANSITION_TABLES[machine].items():
@@ -105,7 +105,7 @@ def test_crowded_table_behaves_like_a_dict(steps):
 
 
 def test_own_branches_are_found_and_spread_evenly():
-    signer = Signer(b"a secret of the cluster")
+    signer = BranchAndRouteSigner(b"a secret of the cluster")
     table = TransactionTable(4_000, is_keyed_by_own_via_branch=True)
     sent = {}
     for number in range(1_000):

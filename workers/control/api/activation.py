@@ -17,7 +17,7 @@ from workers.runtime.user_cache import (
     apply_credential_invalidation,
     invalidate_peer_credentials,
 )
-from workers.runtime.worker_sync import make_workers_apply_latest_data
+from workers.runtime.worker_sync import refresh_worker_table_caches
 
 _RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
 CLUSTERER_TIMEOUT_S: Final = 5.0
@@ -60,7 +60,7 @@ class ProvisioningChangeActivator(CommandGroup):
             # The command can return for an older load. After the first round the first worker has
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
-                make_workers_apply_latest_data(
+                refresh_worker_table_caches(
                     process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES
                 )
         elif any(
@@ -68,13 +68,11 @@ class ProvisioningChangeActivator(CommandGroup):
             for gateway in process_context.config.gateways.values()
         ):
             self._control_command_registry.call("dr_reload", {})
-            make_workers_apply_latest_data(
-                process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS
-            )
+            refresh_worker_table_caches(process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
 
     def _invalidate_cached_users(self, changes: ChangedRecords) -> None:
         # A lookup that read the old row must be cached before the drop, not after it.
-        make_workers_apply_latest_data(
+        refresh_worker_table_caches(
             self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES
         )
         names = changes.changed_users_and_aliases | changes.removed_users

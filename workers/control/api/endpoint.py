@@ -31,7 +31,7 @@ from workers.control.http_endpoint import (
     HttpWrongPassword,
     request_path,
 )
-from workers.provisioning.problems import Problem
+from workers.provisioning.problems import ApiProblem
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
@@ -100,9 +100,9 @@ class ApiEndpoint(HttpCommandEndpoint):
         plain_response = super().rejection_response(request, rejection)
         if not _is_api_request(request):
             return plain_response
-        problem = Problem(plain_response.status, str(rejection))
+        problem = ApiProblem(plain_response.status, str(rejection))
         if plain_response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            problem = Problem(
+            problem = ApiProblem(
                 plain_response.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")]
             )
         response = _json_response(plain_response.status, orjson.dumps(problem.to_problem_json()))
@@ -131,7 +131,9 @@ class ApiEndpoint(HttpCommandEndpoint):
             )
         except (OSError, TimeoutError) as error:
             self._log.error("API request failed", error=repr(error))
-            problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it.")
+            problem = ApiProblem(
+                HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it."
+            )
             return _json_response(problem.status, orjson.dumps(problem.to_problem_json()))
         return _json_response(HTTPStatus(int(output[:3])), output[3:])
 

@@ -29,7 +29,7 @@ from workers.control.api.requests import (
     parse_record_id,
 )
 from workers.control.commands import CommandRegistry
-from workers.provisioning.problems import Problem, conflict_problem, invalid_value_problem
+from workers.provisioning.problems import ApiProblem, conflict_problem, invalid_value_problem
 from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -85,14 +85,14 @@ class RequestHandler:
         """
         try:
             return self._dispatch(request, body)
-        except Problem as problem:
+        except ApiProblem as problem:
             return problem.status, problem.to_problem_json()
         except Exception as error:  # noqa: BLE001 - its message might contain a password
             trace = "".join(format_tb(error.__traceback__))[-2_500:]
             self._process_context.log.error(
                 "API request failed", error=type(error).__name__, trace=trace
             )
-            failure = Problem(HTTPStatus.INTERNAL_SERVER_ERROR, "See the server's log.")
+            failure = ApiProblem(HTTPStatus.INTERNAL_SERVER_ERROR, "See the server's log.")
             return failure.status, failure.to_problem_json()
         finally:
             for database in self._databases:
@@ -126,7 +126,7 @@ class RequestHandler:
                 return HTTPStatus.NO_CONTENT, None
         elif record := self._query_first_reachable_database(lambda store: store.get(record_id)):
             return HTTPStatus.OK, record
-        raise Problem(
+        raise ApiProblem(
             HTTPStatus.NOT_FOUND, f"{self._api_resource_type.name}/{record_id} does not exist."
         )
 
@@ -158,7 +158,7 @@ class RequestHandler:
                 continue
             finally:
                 database.close()
-        raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, "No database is reachable.")
+        raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, "No database is reachable.")
 
     def _store_and_apply_changes(
         self, write: WriteRequest, record_id: str = ""
@@ -178,13 +178,13 @@ class RequestHandler:
         except DatabaseUnavailable:
             failed = numbers[len(results)] if numbers else 0
             detail = f"Database {failed} is unavailable or read-only. Repeat the request."
-            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
-        except Problem as problem:
+            raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
+        except ApiProblem as problem:
             if not results:
                 raise
             failed = numbers[len(results)]
             detail = f"Stored in database {numbers[0]}, but database {failed} rejected it"
-            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, f"{detail}: {problem}") from None
+            raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, f"{detail}: {problem}") from None
         finally:
             if results:
                 self._process_context.log.info(
@@ -216,7 +216,7 @@ class RequestHandler:
         for number, database in enumerate(self._databases[1:], 1):
             if database.probe():  # fail before the databases start to differ
                 detail = f"Database {number} is unavailable. Nothing was changed."
-                raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail)
+                raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail)
         # Requests read before they write, so those of one node must not interleave.
         fcntl.lockf(self._write_lock_fd, fcntl.LOCK_EX)
         try:
@@ -235,7 +235,7 @@ class RequestHandler:
         store = new_store()
         if write.is_create_only and store.get(record_id) is not None:
             detail = f"{self._api_resource_type.name}/{record_id} already exists."
-            raise Problem(HTTPStatus.PRECONDITION_FAILED, detail)
+            raise ApiProblem(HTTPStatus.PRECONDITION_FAILED, detail)
         deleted = sum(store.delete(*item) for item in write.ids_to_delete)
         created = store.put(write.records_to_put)
         # A store may hold a snapshot of its table, so read the result through a new one.
@@ -247,11 +247,11 @@ class RequestHandler:
             self._change_activator.apply_to_running_server(changes)
         except ProvisioningChangeNotAppliedError as error:
             detail = f"The change is stored but not yet in effect. Repeat the request. ({error})"
-            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
+            raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
 
     @contextmanager
     def _translate_database_errors(self) -> Iterator[None]:
-        """Convert database errors in the `with` block to `Problem` exceptions, which become HTTP
+        """Convert database errors in the `with` block to `ApiProblem` exceptions, which become HTTP
         error responses.
 
         A statement timeout is raised as DatabaseUnavailable instead.
@@ -263,7 +263,7 @@ class RequestHandler:
             raise DatabaseUnavailable from None
         except SqlSchemaMismatch as error:
             detail = f"Table {table} is not usable; run `sipherd db check`. ({error})"
-            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
+            raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
         except SqlStatementRejected as error:
             reason = _ERROR_PREFIX_PATTERN.sub(r"\1", str(error)).strip()
             raise conflict_problem((), f"table {table} rejected the values: {reason}") from None

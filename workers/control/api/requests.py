@@ -13,8 +13,8 @@ from pydantic import BaseModel, ValidationError
 
 from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST
 from workers.provisioning.problems import (
+    ApiProblem,
     FieldPath,
-    Problem,
     invalid_value_problem,
     problem_from_validation_error,
 )
@@ -71,7 +71,7 @@ def resolve_api_path(path: str) -> ResolvedApiPath | None:
 
 def parse_record_id(target: ResolvedApiPath, config: Config) -> str:
     """Extract the record id from the path of an API request, and return it in the normalized
-    spelling under which it is stored. Raise `Problem` if it is malformed.
+    spelling under which it is stored. Raise `ApiProblem` if it is malformed.
     """
     values = []
     for parameter, segment in zip(
@@ -170,7 +170,7 @@ def _load_json(body: bytes) -> Any:
         return orjson.loads(body or b"{}")
     except orjson.JSONDecodeError as error:
         reason = f"is not valid JSON in UTF-8 (line {error.lineno}, column {error.colno})"
-        raise Problem(HTTPStatus.BAD_REQUEST, errors=[((), reason)]) from None
+        raise ApiProblem(HTTPStatus.BAD_REQUEST, errors=[((), reason)]) from None
 
 
 def _validate(model: type[ModelT], fields: Any) -> ModelT:

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from proxy.dialog import layout
 from proxy.dialog.bridge import (
     STEP_TRANSFEREE_NOT_YET_CALLED,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     mark_party_as_departed,
     read_bridge,
@@ -51,7 +51,7 @@ LEG_TYPE_SERVER, LEG_TYPE_CLIENT = (
 class B2bSessionParty(NamedTuple):
     """One party of a B2BUA session: the caller or callee of a dialog, with that dialog's record."""
 
-    call_endpoint: CallEndpoint
+    call_endpoint: CallPartyReference
     dialog_record: DialogRecord
 
     @property
@@ -202,7 +202,7 @@ class B2bCommands(DialogCommandBase):
             tag = next((leg.tag for leg in record.callees if leg.is_confirmed), None)
             if tag is None:
                 return []
-            caller = CallEndpoint(dialog.key, dialog.did, tag, True)
+            caller = CallPartyReference(dialog.key, dialog.did, tag, True)
             return [
                 B2bSessionParty(caller, record),
                 B2bSessionParty(caller.other_party_endpoint, record),
@@ -215,7 +215,7 @@ class B2bCommands(DialogCommandBase):
         )
         if partner is None or partner_dialog is None or not partner_dialog.is_live:
             return []
-        call_end = CallEndpoint(
+        call_end = CallPartyReference(
             dialog.key, dialog.did, bridge.callee_tag, not bridge.has_caller_left
         )
         session_parties = [
@@ -231,7 +231,7 @@ class B2bCommands(DialogCommandBase):
         )
 
     def _start_transfer(
-        self, replaced_party: CallEndpoint, target: bytes, media_uri: bytes
+        self, replaced_party: CallPartyReference, target: bytes, media_uri: bytes
     ) -> None:
         """Start a transfer that replaces `replaced_party` with a new call to the URI `target`.
 
@@ -312,7 +312,7 @@ def create_originated_call(
     dialog = tracker.create(parse(invite), b"", layout.FLAG_HAS_BRIDGE_STATE)
     if dialog is None:
         return None
-    end = CallEndpoint(dialog.key, dialog.did, b"", True)
+    end = CallPartyReference(dialog.key, dialog.did, b"", True)
     transfer_state = make_server_initiated_transfer(
         end,
         second.uri,

@@ -15,7 +15,7 @@ from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.record import read_dialog_id
 from proxy.errors import CorruptRecord, UnknownDialogProfile
-from proxy.registrar.binding import decode as decode_bindings
+from proxy.registrar.binding import decode_bindings
 from proxy.shm.event_ring import normalize_search_key
 from proxy.sip.socket_names import to_opensips_socket
 from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, watched_aor

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.limits import bounds
-from proxy.registrar.binding import Binding, decode
+from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.contact_id import contact_id
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
@@ -178,7 +178,7 @@ def live_bindings(payload: bytes) -> list[Binding] | None:
     """
     try:
         return [
-            binding for binding in decode(payload) if not binding.flags & TOMBSTONE_FLAG
+            binding for binding in decode_bindings(payload) if not binding.flags & TOMBSTONE_FLAG
         ] or None
     except CorruptRecord:
         return []

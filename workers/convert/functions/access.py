@@ -19,10 +19,10 @@ from workers.convert.language.assignments import (
     emit_conditional_assignments,
     emit_lookup_with_outputs,
 )
-from workers.convert.language.flow_state import Fact
+from workers.convert.language.flow_state import RequestFact
 from workers.convert.language.idioms import find_unconverted_actions, is_called_conditionally
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.outcomes import Outcome, outcome_of_result
+from workers.convert.language.outcomes import ScriptReaction, script_reaction_to_result
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
     ROUTING_PHASE_REQUEST,
@@ -93,7 +93,10 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.return_code = AUTH_FAILURE_RETURN_CODE
     scope.add_request_facts(
         _AUTHORIZED_BY + _challenge_kind(call),
-        removed=[*scope.flow_state.facts_with_prefix(_AUTHORIZED_BY), Fact.NOT_AUTHENTICATED],
+        removed=[
+            *scope.flow_state.facts_with_prefix(_AUTHORIZED_BY),
+            RequestFact.NOT_AUTHENTICATED,
+        ],
     )
     if "REGISTER" in scope.flow_state.possible_sip_methods:
         set_script_wide_flag(scope, _AUTHENTICATES_REGISTER_FLAG)
@@ -104,7 +107,7 @@ def report_unauthenticated_save(scope: TranslationScope) -> None:
     """Report a `save()` that a REGISTER can reach without the script's authentication."""
     state = scope.flow_state
     unchecked = state.restricted_to_request_types(
-        state.request_types_with_fact(Fact.NOT_AUTHENTICATED)
+        state.request_types_with_fact(RequestFact.NOT_AUTHENTICATED)
     )
     if "REGISTER" in unchecked.possible_sip_methods and scope.is_variable_assigned(
         _AUTHENTICATES_REGISTER_FLAG
@@ -120,10 +123,10 @@ def report_ignored_message_edits(scope: TranslationScope, call: Call) -> None:
     """Add a note to the conversion report if the script may have called `append_to_reply()` or
     `msg_apply_changes()` before `call`. The code generated for `call` ignores the effects of both.
     """
-    if scope.may_have_request_fact(Fact.REPLY_HEADERS_ADDED):
+    if scope.may_have_request_fact(RequestFact.REPLY_HEADERS_ADDED):
         text = f"{call.name}() responds without the headers from append_to_reply()"
         scope.add_report_note(text)
-    if scope.may_have_request_fact(Fact.MSG_APPLY_CHANGES_CALLED):
+    if scope.may_have_request_fact(RequestFact.MSG_APPLY_CHANGES_CALLED):
         text = f"{call.name}() reads the received request, even after msg_apply_changes()"
         scope.add_report_note(text)
 
@@ -143,10 +146,10 @@ def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
 
 def report_ignored_auth_failure(scope: TranslationScope) -> None:
     """Report a script that continues after a failed authentication without sending a challenge."""
-    if scope.may_have_request_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
+    if scope.may_have_request_fact(RequestFact.AUTH_REJECTION_ALREADY_SENT):
         text = "the original continues after a failed authentication; authorize() has rejected it"
         scope.add_report_note(text, SEVERITY_SECURITY)
-        scope.add_request_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
+        scope.add_request_facts(removed=[RequestFact.AUTH_REJECTION_ALREADY_SENT])
 
 
 def _challenge_kind(call: Call) -> str:
@@ -161,7 +164,7 @@ def _challenge_status(kind: str, method: str) -> int:
 def _report_different_challenge(scope: TranslationScope, call: Call) -> None:
     """Report a challenge whose status code is not the one that `authorize()` has sent."""
     state = scope.flow_state
-    rejected = state.request_types_with_fact(Fact.AUTH_REJECTION_ALREADY_SENT)
+    rejected = state.request_types_with_fact(RequestFact.AUTH_REJECTION_ALREADY_SENT)
     for fact in state.facts_with_prefix(_AUTHORIZED_BY):
         affected = state.restricted_to_request_types(rejected & state.request_types_with_fact(fact))
         for method in sorted(affected.possible_sip_methods):
@@ -178,10 +181,10 @@ def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
     _report_different_challenge(scope, call)
     if argument_text(scope, call, 1) in ("", "0"):  # phones that lack qop could authenticate
         scope.constants["[auth] allow_rfc2069"] = "true"
-    if scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+    if scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED):
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
     scope.add_request_facts(
-        removed=[Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.AUTH_REJECTION_ALREADY_SENT]
+        removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED, RequestFact.AUTH_REJECTION_ALREADY_SENT]
     )
     return scope.skip_statement("authorize() has sent the challenge")
 
@@ -191,7 +194,7 @@ def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonE
     removes the credentials from other requests.
     """
     if (
-        scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+        scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
         and "REGISTER" in scope.flow_state.possible_sip_methods
     ):
         test = build_method_test(scope, {"REGISTER"})
@@ -281,7 +284,7 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     code = f"request.check_source_address({argument_code})"
     if call.name == "allow_trusted":
         code = "await request.check_trusted()"
-        if outcome_of_result(scope, call, True) is Outcome.REJECTS:
+        if script_reaction_to_result(scope, call, True) is ScriptReaction.REJECTS:
             note = "this deny list lets every source pass while the query of `trusted` fails"
             scope.add_report_note(note, SEVERITY_SECURITY)
     for at, wildcard, column in (2, "0", "port"), (3, "any", "transport"):

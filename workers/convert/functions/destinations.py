@@ -15,7 +15,7 @@ from workers.convert.language.arguments import (
     translate_argument_to_str,
 )
 from workers.convert.language.assignments import emit_lookup_with_outputs
-from workers.convert.language.flow_state import Fact
+from workers.convert.language.flow_state import RequestFact
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
     TranslationScope,
@@ -80,7 +80,9 @@ def _emit_uri_change(scope: TranslationScope, text: str) -> PythonExpression:
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
-    scope.add_request_facts(Fact.URI_OR_NEXT_HOP_CHANGED, removed=[NO_NEW_TARGET_SINCE_RELAY_FACT])
+    scope.add_request_facts(
+        RequestFact.URI_OR_NEXT_HOP_CHANGED, removed=[NO_NEW_TARGET_SINCE_RELAY_FACT]
+    )
     return TRUE_LITERAL
 
 
@@ -203,7 +205,7 @@ def _build_uri_query(
     tests = " AND ".join(f"{name} = :{name}" for name, _ in keys)
     values = {name: translate_variable(scope, variable).text for name, variable in keys}
     statement = f"SELECT {columns} FROM {argument_text(scope, call)} WHERE {tests} LIMIT 1"
-    scope.add_request_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
+    scope.add_request_facts(RequestFact.URI_OR_NEXT_HOP_CHANGED)
     text = f"set_uri_from_row(request, {build_python_await_for_sql(statement, values)})"
     return PythonExpression(text, BOOL_TYPE)
 
@@ -240,7 +242,9 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     is_single = scope.modparam("registrar.append_branches") == "0" or "b" in flags
     is_loose_routed = _report_removal_of_routes(scope)
     scope.return_code = PythonExpression("-1", INT_TYPE) if uri else LOOKUP_FAILURE_RETURN_CODE
-    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MULTIPLE_BRANCHES)
+    scope.add_request_facts(
+        RequestFact.NEXT_HOP_SET, RequestFact.URI_OR_NEXT_HOP_CHANGED, RequestFact.MULTIPLE_BRANCHES
+    )
     options = ", limit=1" * is_single + ", any_method=True" * (not is_filtered)
     options += ", removes_routes=True" * is_loose_routed
     return PythonExpression(f"lookup(request{uri}{options})", BOOL_TYPE)
@@ -294,7 +298,7 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
         )
     else:
         scope.emit_line(f"append_branch(request{uri})")
-    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.MULTIPLE_BRANCHES)
+    scope.add_request_facts(RequestFact.NEXT_HOP_SET, RequestFact.MULTIPLE_BRANCHES)
     return TRUE_LITERAL
 
 
@@ -305,25 +309,29 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
     gateway, and null clears the next hop.
     """
-    keeps_gateway = scope.may_have_request_fact(Fact.GATEWAY_IN_REQUEST_URI)
-    removed: list[str] = [] if keeps_gateway else [Fact.GATEWAY_SELECTED]
+    keeps_gateway = scope.may_have_request_fact(RequestFact.GATEWAY_IN_REQUEST_URI)
+    removed: list[str] = [] if keeps_gateway else [RequestFact.GATEWAY_SELECTED]
     if code.kind == NONE_TYPE or str_literal_value(code) == "":
         if _report_removal_of_routes(scope):
             scope.emit_line("request.remove_routes()")
-            scope.add_request_facts(Fact.MESSAGE_EDITED, removed=[Fact.NEXT_HOP_FROM_LOOSE_ROUTE])
-        if scope.may_have_request_fact(Fact.NEXT_HOP_SET):
+            scope.add_request_facts(
+                RequestFact.MESSAGE_EDITED, removed=[RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE]
+            )
+        if scope.may_have_request_fact(RequestFact.NEXT_HOP_SET):
             scope.emit_line('request.values["destination"] = None')
             scope.add_request_facts(removed=removed)
         else:
             scope.skip_statement("no next hop is set here")
         return
     value = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
-    if scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES):  # it may follow lookup()
+    if scope.may_have_request_fact(RequestFact.MULTIPLE_BRANCHES):  # it may follow lookup()
         scope.emit_line(f"set_destination(request, {value})")
     else:
         scope.emit_line(f'request.values["destination"] = {value}')
     removed.append(NO_NEW_TARGET_SINCE_RELAY_FACT)
-    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=removed)
+    scope.add_request_facts(
+        RequestFact.NEXT_HOP_SET, RequestFact.URI_OR_NEXT_HOP_CHANGED, removed=removed
+    )
 
 
 def _report_removal_of_routes(scope: TranslationScope) -> bool:
@@ -331,7 +339,9 @@ def _report_removal_of_routes(scope: TranslationScope) -> bool:
     because `loose_route()` may have made one of them the next hop.
     """
     is_request = scope.routing_phase != ROUTING_PHASE_REPLY
-    if is_removed := is_request and scope.may_have_request_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE):
+    if is_removed := is_request and scope.may_have_request_fact(
+        RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE
+    ):
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
     return is_removed
 
@@ -372,7 +382,7 @@ def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
     if name == "timeout" and not scope.is_kamailio and value.isdigit() and int(value) > 180:
         scope.add_report_note("a call rings for at most [limits] timer_c_seconds: raise it")
     scope.emit_line(f'set_relay_option(request, "{name}", {value})')
-    scope.add_request_facts(Fact.NEXT_HOP_SET)
+    scope.add_request_facts(RequestFact.NEXT_HOP_SET)
 
 
 def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> None:
@@ -385,7 +395,7 @@ def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> 
     if not scope.is_kamailio and re.search(r"(?i)\W(tcp|tls|wss?):", socket.text):
         scope.add_report_note("the socket does not select the transport: put it in the URI")
     scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
-    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.MESSAGE_EDITED)
+    scope.add_request_facts(RequestFact.NEXT_HOP_SET, RequestFact.MESSAGE_EDITED)
 
 
 def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:

@@ -21,7 +21,7 @@ from workers.convert.language.arguments import (
     translate_argument_to_str,
 )
 from workers.convert.language.assignments import emit_variable_assignment
-from workers.convert.language.flow_state import Fact
+from workers.convert.language.flow_state import RequestFact
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
@@ -102,22 +102,22 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
     with a further Route.
     """
     if scope.may_have_request_fact(
-        Fact.NEXT_HOP_SET
+        RequestFact.NEXT_HOP_SET
     ):  # a further Route entry replaces the next hop
         scope.emit_guarded(
             PythonExpression("request.has_route", BOOL_TYPE), 'request.values["destination"] = None'
         )
-    if scope.may_have_request_fact(Fact.ROUTE_HEADERS_REMOVED):
+    if scope.may_have_request_fact(RequestFact.ROUTE_HEADERS_REMOVED):
         scope.add_report_note(
             "the original follows a Route even after remove_hf(); sipherd does not"
         )
-    scope.add_request_facts(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
+    scope.add_request_facts(RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE)
     if scope.flow_state.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL_TYPE)
     if scope.routing_phase == ROUTING_PHASE_REQUEST:
         scope.constants[SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE] = ""
         scope.write_variable("follows_route", TRUE_LITERAL)
-        scope.add_request_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
+        scope.add_request_facts(removed=[RequestFact.PRELOADED_ROUTE_UNCHECKED])
     if scope.flow_state.in_dialog is None:
         return PythonExpression(
             "request.came_by_our_route or request.has_route", BOOL_TYPE, OR_PRECEDENCE
@@ -142,7 +142,7 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
     else:
         is_masked = scope.modparam("topoh.mask_callid") == "1"
         scope.emit_line(f"request.hide_topology({'call_id=True' * is_masked})")
-    scope.add_request_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    scope.add_request_facts(removed=[RequestFact.NOT_RECORD_ROUTED])
     return TRUE_LITERAL
 
 
@@ -167,7 +167,7 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
     options = {"C": f"call_id={call_id}", "U": "keep_user=True", "D": "dialog_id_in_user=True"}
     arguments = [text for flag, text in options.items() if flag in argument_text(scope, call)]
     scope.emit_line(f"request.hide_topology({', '.join(arguments)})")
-    scope.add_request_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    scope.add_request_facts(removed=[RequestFact.NOT_RECORD_ROUTED])
     set_script_wide_flag(scope, _SCRIPT_RECORD_ROUTES_CALLS)
     if "REGISTER" in scope.flow_state.possible_sip_methods:
         severity = SEVERITY_MINOR if scope.script.calls("save") else SEVERITY_ROUTING
@@ -211,7 +211,7 @@ def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
             scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
     scope.skip_statement("only a REGISTER needs a Path")
     scope.emit_guarded(build_method_test(scope, {"REGISTER"}), "request.add_path()")
-    scope.add_request_facts(removed=[Fact.PATH_HEADER_NOT_ADDED])
+    scope.add_request_facts(removed=[RequestFact.PATH_HEADER_NOT_ADDED])
     return TRUE_LITERAL
 
 
@@ -268,13 +268,13 @@ def _convert_script_flag_function(scope: TranslationScope, call: Call) -> Python
     if call.name == "setflag" and value in map(scope.modparam, ("acc.log_flag", "acc.db_flag")):
         _mark_request_as_accounted(scope, call)
     if kind == "bflag" and scope.routing_phase == ROUTING_PHASE_BRANCH:
-        if scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES):
+        if scope.may_have_request_fact(RequestFact.MULTIPLE_BRANCHES):
             set_script_wide_flag(scope, f"per branch {name}")
     elif call.name == "setbflag" and "REGISTER" in scope.flow_state.possible_sip_methods:
         scope.add_request_facts(_STATE_BRANCH_FLAG_SET_PREFIX + name)
     if call.name == "setbflag" and scope.flow_state.possible_sip_methods != {"REGISTER"}:
         set_script_wide_flag(scope, f"{scope.routing_phase} {name}")
-    if call.name == "resetbflag" and scope.may_have_request_fact(Fact.NEXT_HOP_SET):
+    if call.name == "resetbflag" and scope.may_have_request_fact(RequestFact.NEXT_HOP_SET):
         set_script_wide_flag(scope, f"reset {name}")
     scope.write_variable(name, TRUE_LITERAL if call.name.startswith("set") else FALSE_LITERAL)
     kinds = ("log", "db", "cdr", "log_missed", "db_missed", "failed_transaction")
@@ -324,7 +324,7 @@ def _translate_isflagset(
         and any(kind == "failure_route" for kind, _ in scope.route_blocks)
     ):
         scope.add_report_note(f"{name}: a failover branch inherits this flag, unlike in OpenSIPS")
-    if not scope.may_have_request_fact(Fact.NEXT_HOP_SET):
+    if not scope.may_have_request_fact(RequestFact.NEXT_HOP_SET):
         return flag
     target = ", reply.target" * (scope.routing_phase == ROUTING_PHASE_REPLY)
     tests = [f"is_nat_contact(request{target})"] * is_nat  # also for bindings from the old server
@@ -373,7 +373,7 @@ def _create_dialog(
     if not scope.flow_state.is_reachable_by_initial_invite:
         scope.skip_statement("only an initial INVITE creates a dialog")
         return FALSE_LITERAL
-    scope.add_request_facts(Fact.DIALOG_TRACKED)
+    scope.add_request_facts(RequestFact.DIALOG_TRACKED)
     flags += "B" * scope.is_modparam_enabled("dialog.send_bye")
     seconds, avp = scope.modparam("dialog.default_timeout"), scope.modparam("dialog.timeout_avp")
     is_short = seconds.isdecimal() and int(seconds) < _LONGEST_USUAL_CALL_S
@@ -476,7 +476,9 @@ def _convert_dialog_profile_function(scope: TranslationScope, call: Call) -> Pyt
             return FALSE_LITERAL
         return PythonExpression(f"request.leave_profile({arguments})", BOOL_TYPE)
     is_pending = not scope.may_have_request_fact(_STATE_AFTER_DLG_MANAGE)
-    scope.add_request_facts(Fact.DIALOG_TRACKED, *[_STATE_PROFILE_SET_BEFORE_DIALOG] * is_pending)
+    scope.add_request_facts(
+        RequestFact.DIALOG_TRACKED, *[_STATE_PROFILE_SET_BEFORE_DIALOG] * is_pending
+    )
     is_call = logical_or(build_initial_invite_condition(scope), _HAS_DIALOG_EXPRESSION)
     test = logical_and(is_call, build_arguments_not_null_test(scope, call))
     return _build_conditional_function_call(scope, test, f"request.join_profile({arguments})", call)
@@ -546,8 +548,8 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     if state.restricted_to_request_types(without_bye).is_reachable_by_initial_invite:
         set_script_wide_flag(scope, _SCRIPT_RELAYS_WITHOUT_BYE)
     untracked = state.request_types_with_fact(_STATE_ACCOUNTING_ENABLED)
-    untracked &= state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
-    untracked &= ~state.request_types_with_fact(Fact.DIALOG_TRACKED)
+    untracked &= state.request_types_with_fact(RequestFact.NOT_RECORD_ROUTED)
+    untracked &= ~state.request_types_with_fact(RequestFact.DIALOG_TRACKED)
     if state.restricted_to_request_types(untracked).is_reachable_by_initial_invite and not (
         state.facts_with_prefix("branch_route[")
         and scope.is_variable_assigned(_BRANCH_RECORD_ROUTES_KEY)
@@ -556,7 +558,7 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     # Storing the fields starts tracking the call, and so adds Record-Route.
     with_cdr = -1 if scope.is_variable_assigned(_SCRIPT_RECORD_ROUTES_CALLS) else 0
     with_cdr |= state.request_types_with_fact(_STATE_ACCOUNTING_ENABLED)
-    with_cdr |= state.request_types_with_fact(Fact.DIALOG_TRACKED)
+    with_cdr |= state.request_types_with_fact(RequestFact.DIALOG_TRACKED)
     is_needed = state.restricted_to_request_types(with_cdr).is_reachable_by_initial_invite
     if not is_needed or SCRIPT_PROPERTY_EXTRA_CDR_FIELDS not in scope.constants:
         return

@@ -13,8 +13,8 @@ from workers.convert.language.assignments import (
     emit_conditional_assignments,
     emit_variable_assignment,
 )
-from workers.convert.language.flow_state import Fact
-from workers.convert.language.outcomes import Outcome, outcome_of_result
+from workers.convert.language.flow_state import RequestFact
+from workers.convert.language.outcomes import ScriptReaction, script_reaction_to_result
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import avp_stack, sql_result_key
 from workers.convert.language.variables import (
@@ -124,7 +124,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
         return scope.report_unsupported(
             format_expression(call), "this route cannot wait", SEVERITY_RECORD_KEEPING
         )
-    if is_read or not scope.may_have_request_fact(Fact.REQUEST_RELAYED):
+    if is_read or not scope.may_have_request_fact(RequestFact.REQUEST_RELAYED):
         scope.emit_line(f"lookup_result = {build_python_await_for_sql(statement, values)}")
     else:  # a lost write must not end a call that is already under way
         scope.emit_line(f"lookup_result = await {_build_python_call_for_sql(statement, values)}")
@@ -466,7 +466,7 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
         return scope.report_unsupported(format_expression(call), "it has no result variable")
     if not scope.can_await or (call.name == "rest_post" and not body):
         return scope.report_unsupported(format_expression(call), "use request.http_post()")
-    is_used = outcome_of_result(scope, call, False) is not Outcome.CONTINUES
+    is_used = script_reaction_to_result(scope, call, False) is not ScriptReaction.CONTINUES
     is_used |= _is_read(scope, result) or bool(scope.script.reads("rc", "retcode", "?"))
     is_new = any(isinstance(each, Variable) for each in call.arguments)  # unquoted only since 3.0
     if is_used and not is_new and scope.script.is_before_opensips_3_1() is not False:

@@ -14,7 +14,7 @@ from workers.convert.language.arguments import (
     translate_argument_to_str,
 )
 from workers.convert.language.assignments import emit_lookup_with_outputs
-from workers.convert.language.flow_state import Fact
+from workers.convert.language.flow_state import RequestFact
 from workers.convert.language.scope import (
     ROUTING_PHASE_FAILURE,
     ROUTING_PHASE_REQUEST,
@@ -76,7 +76,10 @@ def _build_gateway_selection_expression(
         return reject_script_function_call(scope, call, "gateways are selected before the relay")
     _report_selection_by_two_modules(scope, call)
     scope.add_request_facts(
-        Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED, *facts
+        RequestFact.NEXT_HOP_SET,
+        RequestFact.URI_OR_NEXT_HOP_CHANGED,
+        RequestFact.GATEWAY_SELECTED,
+        *facts,
     )
     return PythonExpression(code, BOOL_TYPE)
 
@@ -138,7 +141,7 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
             scope.add_report_note(f"{format_expression(call)}: {parameter} is not converted")
     code = f"select_gateways(request, {', '.join(filter(None, arguments))})"
     selection = _build_gateway_selection_expression(
-        scope, call, code, *[Fact.GATEWAY_IN_REQUEST_URI] * is_in_uri
+        scope, call, code, *[RequestFact.GATEWAY_IN_REQUEST_URI] * is_in_uri
     )
     count = 'len(request.values["gateways"]) + 1' if has_failover else "0"
     outputs = _dispatcher_result_variables(
@@ -216,7 +219,9 @@ def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpressi
     ):
         text = "a call with a send socket or disable_6xx_block is not counted as load"
         scope.add_report_note(text)
-    continues = call.name != "lb_start" and scope.may_have_request_fact(Fact.GATEWAY_SELECTED)
+    continues = call.name != "lb_start" and scope.may_have_request_fact(
+        RequestFact.GATEWAY_SELECTED
+    )
     resource = translate_argument_to_str(scope, call, 1).text
     arguments = f"{name}, {resource}, {_build_skip_argument(scope, 'load_balancer')}"
     code = _build_gateway_selection_expression(scope, call, f"load_balance(request, {arguments})")
@@ -239,7 +244,9 @@ def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression
         f"do_routing(request, request.routes({group}), {_build_skip_argument(scope, 'drouting')})"
     )
     code = f"({guard}{code})" if guard else code
-    return _build_gateway_selection_expression(scope, call, code, Fact.GATEWAY_IN_REQUEST_URI)
+    return _build_gateway_selection_expression(
+        scope, call, code, RequestFact.GATEWAY_IN_REQUEST_URI
+    )
 
 
 def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -259,10 +266,12 @@ def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `ds_next_dst()` and similar."""
-    scope.add_request_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.GATEWAY_SELECTED)
+    scope.add_request_facts(
+        RequestFact.NEXT_HOP_SET, RequestFact.URI_OR_NEXT_HOP_CHANGED, RequestFact.GATEWAY_SELECTED
+    )
     if call.name not in _URI_FAILOVER_CODE_BY_FUNCTION:
         return PythonExpression("next_gateway(request)", BOOL_TYPE)
-    scope.add_request_facts(Fact.GATEWAY_IN_REQUEST_URI)
+    scope.add_request_facts(RequestFact.GATEWAY_IN_REQUEST_URI)
     return PythonExpression(_URI_FAILOVER_CODE_BY_FUNCTION[call.name], BOOL_TYPE)
 
 

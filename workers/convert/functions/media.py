@@ -21,9 +21,9 @@ from workers.convert.language.arguments import (
     translate_argument_to_str,
 )
 from workers.convert.language.assignments import emit_lookup_with_outputs
-from workers.convert.language.flow_state import Fact
+from workers.convert.language.flow_state import RequestFact
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.outcomes import Outcome, outcome_of_result
+from workers.convert.language.outcomes import ScriptReaction, script_reaction_to_result
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     ROUTING_PHASE_BRANCH,
@@ -109,7 +109,9 @@ def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpressio
     or Path, so Contact is changed only for the methods that may be relayed without them.
     """
     is_parameter = "alias" in call.name or call.name == "add_rcv_param"
-    scope.add_request_facts(Fact.NAT_CONTACT_FIXED, *[_STATE_CONTACT_HAS_PARAMETER] * is_parameter)
+    scope.add_request_facts(
+        RequestFact.NAT_CONTACT_FIXED, *[_STATE_CONTACT_HAS_PARAMETER] * is_parameter
+    )
     message = request_or_reply_variable_name(scope)
     needed = {
         *_DIALOG_CREATING_METHODS,
@@ -132,23 +134,23 @@ def handle_missing_route_headers(scope: TranslationScope) -> None:
     uses a feature for which sipherd needs them: NAT traversal or topology hiding.
     """
     state = scope.flow_state
-    unrouted = state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+    unrouted = state.request_types_with_fact(RequestFact.NOT_RECORD_ROUTED)
     later_facts: set[str] = set()
     armed = [*state.facts_with_prefix("branch_route["), *state.facts_with_prefix("onreply_route[")]
     for key in (*armed, DEFAULT_ONREPLY_ROUTE_KEY):
         if route := scope.previous_pass_route_summaries.get(key):
             later_facts |= route.added_request_facts
             if key.startswith("branch") and (after := route.flow_state_after_return):
-                still_unrouted = after.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+                still_unrouted = after.request_types_with_fact(RequestFact.NOT_RECORD_ROUTED)
                 unrouted &= still_unrouted | ~state.request_types_with_fact(key)
 
     def methods_with(fact: str, kinds: int) -> set[str]:
         kinds &= -1 if fact in later_facts else state.request_types_with_fact(fact)
         return state.restricted_to_request_types(kinds).possible_sip_methods
 
-    without_path = state.request_types_with_fact(Fact.PATH_HEADER_NOT_ADDED)
-    fixed = methods_with(Fact.NAT_CONTACT_FIXED, unrouted) & _DIALOG_CREATING_METHODS
-    without_path &= state.request_types_with_fact(Fact.NAT_CONTACT_FIXED)
+    without_path = state.request_types_with_fact(RequestFact.PATH_HEADER_NOT_ADDED)
+    fixed = methods_with(RequestFact.NAT_CONTACT_FIXED, unrouted) & _DIALOG_CREATING_METHODS
+    without_path &= state.request_types_with_fact(RequestFact.NAT_CONTACT_FIXED)
     is_register = "REGISTER" in state.restricted_to_request_types(without_path).possible_sip_methods
     for method in (*fixed, *["REGISTER"] * is_register):
         set_script_wide_flag(scope, _RELAYED_WITHOUT_RECORD_ROUTE_PREFIX + method)
@@ -235,27 +237,27 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
         arguments = [f"**rtpengine_options({translate_interpolated_string(scope, flags).text})"]
     _report_later_attempt(scope)
     if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_have_request_fact(
-        Fact.MULTIPLE_BRANCHES
+        RequestFact.MULTIPLE_BRANCHES
     ):
         arguments.insert(0, "per_branch=True")
         if is_beyond_transport:
             scope.add_report_note("parallel branches all get the media options of the last one")
     scope.emit_line(f"anchor_media({', '.join(['request', *arguments])})")
-    scope.add_request_facts(Fact.DIALOG_TRACKED, _SCRIPT_ANCHORS_MEDIA_FLAG)
+    scope.add_request_facts(RequestFact.DIALOG_TRACKED, _SCRIPT_ANCHORS_MEDIA_FLAG)
     return TRUE_LITERAL
 
 
 def _convert_relay_failure(scope: TranslationScope, call: Call) -> None:
     """Set `[media] when_unavailable` according to what the script does if this call fails."""
-    outcome = outcome_of_result(scope, call, False)
-    if outcome is Outcome.REJECTS:
+    outcome = script_reaction_to_result(scope, call, False)
+    if outcome is ScriptReaction.REJECTS:
         set_script_wide_flag(scope, _REJECTS_WITHOUT_RELAY_KEY)
     is_rejected = scope.is_variable_assigned(_REJECTS_WITHOUT_RELAY_KEY)
-    if outcome is Outcome.REJECTS or is_rejected:
+    if outcome is ScriptReaction.REJECTS or is_rejected:
         scope.constants.pop("[media] when_unavailable", None)
     else:
         scope.constants["[media] when_unavailable"] = '"bypass"'
-    if outcome is Outcome.UNKNOWN or (is_rejected and outcome is Outcome.CONTINUES):
+    if outcome is ScriptReaction.UNKNOWN or (is_rejected and outcome is ScriptReaction.CONTINUES):
         scope.add_report_note("if no relay accepts the call, see [media] when_unavailable")
 
 
@@ -267,7 +269,7 @@ def _may_first_offer_have(scope: TranslationScope, *option_names: str) -> bool:
 
 def _report_later_attempt(scope: TranslationScope) -> None:
     """Report that an attempt after a failover cannot change how the call's media is anchored."""
-    if not scope.may_have_request_fact(Fact.REQUEST_RELAYED):
+    if not scope.may_have_request_fact(RequestFact.REQUEST_RELAYED):
         return
     is_branch = scope.routing_phase == ROUTING_PHASE_BRANCH
     has_options = _may_first_offer_have(scope, "callee", "networks", "codecs", "record", "unknown")

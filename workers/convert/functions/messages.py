@@ -16,7 +16,7 @@ from workers.convert.language.arguments import (
     translate_argument,
     translate_argument_to_str,
 )
-from workers.convert.language.flow_state import Fact, methods_tested_by_condition
+from workers.convert.language.flow_state import RequestFact, methods_tested_by_condition
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
     ROUTING_PHASE_BRANCH,
@@ -251,13 +251,15 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         return PythonExpression(f"remove_received({message}, {received}, {names})", BOOL_TYPE)
     if name.lower() == "route" and message == "request":
         scope.constants[SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE] = ""
-        if scope.may_have_request_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE):  # $du outlasts the header
+        if scope.may_have_request_fact(
+            RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE
+        ):  # $du outlasts the header
             keep = 'request.values["destination"] = destination_uri(request)'
             scope.emit_guarded(PythonExpression("request.has_route", BOOL_TYPE), keep)
-            scope.add_request_facts(Fact.NEXT_HOP_SET)
+            scope.add_request_facts(RequestFact.NEXT_HOP_SET)
         scope.emit_line("request.remove_routes()")
         scope.add_request_facts(
-            Fact.ROUTE_HEADERS_REMOVED, removed=[Fact.PRELOADED_ROUTE_UNCHECKED]
+            RequestFact.ROUTE_HEADERS_REMOVED, removed=[RequestFact.PRELOADED_ROUTE_UNCHECKED]
         )
         return PythonExpression(
             '"Route" in request.received.headers', BOOL_TYPE, COMPARISON_PRECEDENCE
@@ -310,7 +312,7 @@ def _emit_from_to_change(
 def warn_if_change_affects_all_branches(scope: TranslationScope, part: str) -> None:
     """Report that a branch route changes a part of the request that parallel branches share."""
     if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_have_request_fact(
-        Fact.MULTIPLE_BRANCHES
+        RequestFact.MULTIPLE_BRANCHES
     ):
         scope.add_report_note(f"parallel branches all get the {part} of the last one")
 

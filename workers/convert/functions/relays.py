@@ -24,7 +24,7 @@ from workers.convert.language.arguments import (
     reject_script_function_call,
     translate_argument,
 )
-from workers.convert.language.flow_state import ACK_MASK, Fact
+from workers.convert.language.flow_state import ACK_MASK, RequestFact
 from workers.convert.language.matching import build_status_test, highest_matching_status
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
@@ -107,7 +107,7 @@ def _convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_script_function_call(
             scope, call, f"a {scope.routing_phase} route cannot relay"
         )
-    if call.name == "forward" and scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES):
+    if call.name == "forward" and scope.may_have_request_fact(RequestFact.MULTIPLE_BRANCHES):
         scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
     next_hop = _translate_address_argument(scope, call)
     if next_hop is None:
@@ -141,15 +141,15 @@ def _convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
             is_allowed = PythonExpression("result", BOOL_TYPE)
         scope.emit_guarded(is_allowed, code)
         scope.write_variable("relayed", TRUE_LITERAL)
-    is_awaited = armed["failure_route"] or scope.may_have_request_fact(Fact.GATEWAY_SELECTED)
+    is_awaited = armed["failure_route"] or scope.may_have_request_fact(RequestFact.GATEWAY_SELECTED)
     scope.add_request_facts(
-        Fact.REQUEST_RELAYED,
+        RequestFact.REQUEST_RELAYED,
         NO_NEW_TARGET_SINCE_RELAY_FACT,
-        *[Fact.RELAY_RESULT_AWAITED] * is_awaited,
+        *[RequestFact.RELAY_RESULT_AWAITED] * is_awaited,
         removed=[
-            Fact.NOT_YET_REPLIED_OR_RELAYED,
-            Fact.URI_OR_NEXT_HOP_CHANGED,
-            Fact.MULTIPLE_BRANCHES,
+            RequestFact.NOT_YET_REPLIED_OR_RELAYED,
+            RequestFact.URI_OR_NEXT_HOP_CHANGED,
+            RequestFact.MULTIPLE_BRANCHES,
             *_t_on_routes_cleared_by_relay(scope),
         ],
     )
@@ -159,7 +159,11 @@ def _convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
 def _record_ack_differences(scope: TranslationScope, next_hop: str) -> None:
     """Record whether the core would forward an ACK differently from this relay."""
     state = scope.flow_state.restricted_to_request_types(ACK_MASK)
-    differences = Fact.OWN_ROUTE_UNCHECKED, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MESSAGE_EDITED
+    differences = (
+        RequestFact.OWN_ROUTE_UNCHECKED,
+        RequestFact.URI_OR_NEXT_HOP_CHANGED,
+        RequestFact.MESSAGE_EDITED,
+    )
     if state and (next_hop or any(map(state.request_types_with_fact, differences))):
         set_script_wide_flag(scope, SCRIPT_HANDLES_ACKS_DIFFERENTLY)
 
@@ -177,9 +181,11 @@ def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) 
         return f"await relay_with_routes(request{option}{', needs_new_target=True' * may_repeat})"
     if has_routes:
         return f"await relay_with_routes(request{option})"
-    if scope.may_have_request_fact(Fact.GATEWAY_SELECTED):
+    if scope.may_have_request_fact(RequestFact.GATEWAY_SELECTED):
         return f"await relay(request{option})"
-    has_options = scope.may_have_request_fact(Fact.NEXT_HOP_SET) or default_relay_options(scope)
+    has_options = scope.may_have_request_fact(RequestFact.NEXT_HOP_SET) or default_relay_options(
+        scope
+    )
     if has_options or (not next_hop and _may_maddr_bypass_host_check(scope)):
         return f"relay(request{option})"
     return f"request.relay({option[2:]})"
@@ -205,13 +211,13 @@ def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
     If the script never checks for preloaded routes, the policy rejects such requests instead.
     """
     if SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE in scope.constants and scope.may_have_request_fact(
-        Fact.PRELOADED_ROUTE_UNCHECKED
+        RequestFact.PRELOADED_ROUTE_UNCHECKED
     ):
         test = build_out_of_dialog_condition(scope)
         if scope.is_variable_assigned("follows_route"):
             test = logical_and(test, negate_expression(scope.read_variable("follows_route")))
         scope.emit_guarded(test, "request.remove_routes()")
-        scope.add_request_facts(removed=[Fact.PRELOADED_ROUTE_UNCHECKED])
+        scope.add_request_facts(removed=[RequestFact.PRELOADED_ROUTE_UNCHECKED])
 
 
 def _build_can_relay_again_condition(scope: TranslationScope) -> PythonExpression:
@@ -221,16 +227,19 @@ def _build_can_relay_again_condition(scope: TranslationScope) -> PythonExpressio
     A request that is already relayed needs a new destination.
     """
     with_fact = scope.flow_state.request_types_with_fact
-    relayed, changed = with_fact(Fact.REQUEST_RELAYED), with_fact(Fact.URI_OR_NEXT_HOP_CHANGED)
+    relayed, changed = (
+        with_fact(RequestFact.REQUEST_RELAYED),
+        with_fact(RequestFact.URI_OR_NEXT_HOP_CHANGED),
+    )
     if not scope.is_kamailio or scope.routing_phase == ROUTING_PHASE_FAILURE or not relayed:
         return TRUE_LITERAL
-    if with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):  # this is the first relay on some paths
+    if with_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED):  # this is the first relay on some paths
         if changed & relayed:
             scope.add_report_note("a request that is already relayed gets no further branch")
         return negate_expression(scope.read_variable("relayed"))
-    if not changed and with_fact(Fact.MULTIPLE_BRANCHES):
+    if not changed and with_fact(RequestFact.MULTIPLE_BRANCHES):
         scope.add_report_note("Kamailio relays only the new branches; here the first is repeated")
-    return TRUE_LITERAL if changed or with_fact(Fact.MULTIPLE_BRANCHES) else FALSE_LITERAL
+    return TRUE_LITERAL if changed or with_fact(RequestFact.MULTIPLE_BRANCHES) else FALSE_LITERAL
 
 
 def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool) -> None:
@@ -240,8 +249,8 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
     """
     path = scope.flow_state.restricted_to_request_types(~ACK_MASK)  # an ACK has no responses
     if scope.routing_phase == ROUTING_PHASE_REQUEST and path.reachable_request_types_mask & ~(
-        path.request_types_with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
-        | path.request_types_with_fact(Fact.REQUEST_RELAYED)
+        path.request_types_with_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
+        | path.request_types_with_fact(RequestFact.REQUEST_RELAYED)
     ):
         scope.add_report_note("sipherd does not relay a request that it has responded to")
     reply_routes = (*path.facts_with_prefix("onreply_route["), DEFAULT_ONREPLY_ROUTE_KEY)
@@ -331,14 +340,16 @@ def _record_entry_state_of_t_on_routes(scope: TranslationScope, kind: str) -> bo
     effect.
     """
     removed = [
-        Fact.NOT_YET_REPLIED_OR_RELAYED,
-        Fact.RELAY_RESULT_AWAITED,
-        Fact.URI_OR_NEXT_HOP_CHANGED,
+        RequestFact.NOT_YET_REPLIED_OR_RELAYED,
+        RequestFact.RELAY_RESULT_AWAITED,
+        RequestFact.URI_OR_NEXT_HOP_CHANGED,
         *_t_on_routes_cleared_by_relay(scope),
-        *[Fact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
+        *[RequestFact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
     ]
     has_effect = False
-    added = [Fact.REQUEST_RELAYED, NO_NEW_TARGET_SINCE_RELAY_FACT] * (kind == "failure_route")
+    added = [RequestFact.REQUEST_RELAYED, NO_NEW_TARGET_SINCE_RELAY_FACT] * (
+        kind == "failure_route"
+    )
     state = scope.flow_state.with_facts(added, removed)
     for key in scope.flow_state.facts_with_prefix(f"{kind}["):
         # an ACK has no transaction, and so runs none of these routes
@@ -367,13 +378,13 @@ def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression
     else:
         return scope.skip_statement(f"{kind}[{name}] does nothing that sipherd needs")
     if scope.routing_phase == ROUTING_PHASE_BRANCH:
-        if scope.may_have_request_fact(Fact.MULTIPLE_BRANCHES):
+        if scope.may_have_request_fact(RequestFact.MULTIPLE_BRANCHES):
             scope.add_report_note(f"parallel branches all get the {kind} of the last one")
         if replaced and kind == "onreply_route" and not scope.is_kamailio:
             scope.add_report_note(f"this replaces {replaced[0]}, whereas OpenSIPS runs both")
-    elif not scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED) and (
+    elif not scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED) and (
         scope.routing_phase == ROUTING_PHASE_REQUEST
-        and scope.may_have_request_fact(Fact.REQUEST_RELAYED)
+        and scope.may_have_request_fact(RequestFact.REQUEST_RELAYED)
     ):
         scope.add_report_note(f"set the {kind} before the relay")
     scope.emit_line(f'request.values["{key}"] = {value}')
@@ -551,7 +562,7 @@ def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
             scope, call, "only the B2B scenario 'top hiding' is supported"
         )
     scope.emit_line("request.b2bua()")
-    scope.add_request_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    scope.add_request_facts(removed=[RequestFact.NOT_RECORD_ROUTED])
     return _convert_relay(scope, Call(call.name, []))
 
 

@@ -20,7 +20,7 @@ from workers.convert.language.arguments import (
     translate_argument,
     translate_argument_to_str,
 )
-from workers.convert.language.flow_state import Fact
+from workers.convert.language.flow_state import RequestFact
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
     ROUTING_PHASE_BRANCH,
@@ -64,14 +64,14 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         is_other = negate_expression(build_method_test(scope, {"INVITE"}))
         scope.emit_guarded(is_other, "request.reply(100)")
         return scope.skip_statement("sipherd sends 100 Trying to an INVITE by itself")
-    if scope.may_have_request_fact(Fact.AUTH_REJECTION_ALREADY_SENT):
+    if scope.may_have_request_fact(RequestFact.AUTH_REJECTION_ALREADY_SENT):
         text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
         scope.add_report_note(text, SEVERITY_MINOR)
-        scope.add_request_facts(removed=[Fact.AUTH_REJECTION_ALREADY_SENT])
-        if not scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED):
+        scope.add_request_facts(removed=[RequestFact.AUTH_REJECTION_ALREADY_SENT])
+        if not scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED):
             return TRUE_LITERAL
     if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.may_have_request_fact(
-        Fact.REQUEST_RELAYED
+        RequestFact.REQUEST_RELAYED
     ):
         text = "a response after the relay cancels it; the original let it continue"
         scope.add_report_note(text)
@@ -84,7 +84,7 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         arguments.append(reason.text)
     headers = (
         [_PYTHON_TO_GET_ADDED_REPLY_HEADERS]
-        if scope.may_have_request_fact(Fact.REPLY_HEADERS_ADDED)
+        if scope.may_have_request_fact(RequestFact.REPLY_HEADERS_ADDED)
         else []
     )
     if number is None or 300 <= number < 400:
@@ -97,7 +97,7 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     )
     scope.emit_line(f"request.reply({', '.join(arguments)})")
     if number and number >= 200:
-        scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+        scope.add_request_facts(removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL
 
 
@@ -118,11 +118,11 @@ def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpressio
     if scope.routing_phase == ROUTING_PHASE_FAILURE:
         scope.emit_line("request.reply(487 if request.cancelled else 500)")
         return TRUE_LITERAL
-    needs_response = scope.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+    needs_response = scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
     if scope.routing_phase != ROUTING_PHASE_REQUEST or not needs_response:
         return scope.skip_statement("relay() and save() send their own error responses")
     scope.emit_line("request.reply(500)")
-    scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    scope.add_request_facts(removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL
 
 
@@ -133,7 +133,7 @@ def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpre
         return lines
     pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({line})' for line in lines)}]"
     scope.emit_line(f'request.values.setdefault("reply_headers", []).extend({pairs})')
-    scope.add_request_facts(Fact.REPLY_HEADERS_ADDED)
+    scope.add_request_facts(RequestFact.REPLY_HEADERS_ADDED)
     return TRUE_LITERAL
 
 
@@ -178,7 +178,7 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     report_unauthenticated_save(scope)
     code = build_registrar_save_call(scope)
     if not is_silent:
-        scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+        scope.add_request_facts(removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED])
         return code
     if code.text != "request.save()":
         scope.add_report_note("without a response, save() stores no branch flag but the NAT flag")
@@ -192,7 +192,7 @@ def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpr
         "not await request.accept_subscription()", BOOL_TYPE, NOT_PRECEDENCE
     )
     scope.emitted_nodes.append(IfNode(is_other, [SimpleStatementNode("request.reply(489)")], []))
-    scope.add_request_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])
+    scope.add_request_facts(removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL
 
 

@@ -21,7 +21,7 @@ from workers.convert.language.arguments import (
 )
 from workers.convert.language.assignments import emit_lookup_with_outputs, emit_variable_assignment
 from workers.convert.language.comparisons import build_null_test
-from workers.convert.language.flow_state import IN_DIALOG_REQUESTS_MASK, Fact
+from workers.convert.language.flow_state import IN_DIALOG_REQUESTS_MASK, RequestFact
 from workers.convert.language.matching import translate_pattern, validated_regex_literal
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
@@ -194,7 +194,7 @@ def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpress
     if scope.routing_phase != ROUTING_PHASE_REQUEST:
         scope.skip_statement("msg_apply_changes() fails in a failure or branch route")
         return FALSE_LITERAL
-    unrouted = scope.flow_state.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
+    unrouted = scope.flow_state.request_types_with_fact(RequestFact.NOT_RECORD_ROUTED)
     if scope.flow_state.restricted_to_request_types(~unrouted & ~IN_DIALOG_REQUESTS_MASK):
         scope.add_report_note(
             "msg_apply_changes() fails in Kamailio after record_route(), not here"

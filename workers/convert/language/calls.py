@@ -21,7 +21,7 @@ from workers.convert.language.arguments import (
     check_arguments,
     reject_script_function_call,
 )
-from workers.convert.language.flow_state import Fact
+from workers.convert.language.flow_state import RequestFact
 from workers.convert.language.scope import TranslationScope
 from workers.convert.output.code import (
     ATOM_PRECEDENCE,
@@ -32,7 +32,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
-from workers.convert.tables.mappings import SEVERITY_SECURITY, NameMapping, split_words
+from workers.convert.tables.mappings import SEVERITY_SECURITY, ConversionRule, split_words
 
 _CALL_TRANSLATOR_MODULES: Final = (
     called_routes,
@@ -60,7 +60,7 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
     row = CONVERSION_BY_FUNCTION_NAME.get(call.name)
     if call.name == "msg_apply_changes":
         added_headers = scope.flow_state.facts_with_prefix(messages.STATE_HEADER_ADDED_PREFIX)
-        scope.add_request_facts(Fact.MSG_APPLY_CHANGES_CALLED, removed=added_headers)
+        scope.add_request_facts(RequestFact.MSG_APPLY_CHANGES_CALLED, removed=added_headers)
     outer = scope.return_code_before_current_call
     scope.return_code_before_current_call = scope.return_code
     scope.return_code = None
@@ -80,7 +80,7 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _translate_by_function_table_row(
-    scope: TranslationScope, call: Call, mapping: NameMapping
+    scope: TranslationScope, call: Call, mapping: ConversionRule
 ) -> PythonExpression:
     mode, text = mapping.conversion_mode, mapping.sipherd_equivalent
     if mode == "missing":
@@ -101,5 +101,5 @@ def _translate_by_function_table_row(
             text, BOOL_TYPE, COMPARISON_PRECEDENCE if " " in text else ATOM_PRECEDENCE
         )
     if mode in _MODES_THAT_EDIT_THE_MESSAGE:
-        scope.add_request_facts(Fact.MESSAGE_EDITED)
+        scope.add_request_facts(RequestFact.MESSAGE_EDITED)
     return CALL_TRANSLATORS_BY_MODE[mode](scope, call)

@@ -11,7 +11,7 @@ from typing import Final
 from workers.convert.functions.access import IS_AUTHENTICATED_EXPRESSION
 from workers.convert.functions.messages import set_script_wide_flag
 from workers.convert.language.expressions import USE_SEPARATE_CONDITION_HINT
-from workers.convert.language.flow_state import UNREACHABLE_CODE_STATE, Fact, FlowState
+from workers.convert.language.flow_state import UNREACHABLE_CODE_STATE, FlowState, RequestFact
 from workers.convert.language.idioms import (
     called_functions,
     conversion_modes_of_calls,
@@ -332,19 +332,22 @@ def _translate_if_branches(
             scope.return_code in RETURN_CODES_VALID_ONLY_ON_FAILURE
             and "relay" in conversion_modes_of_calls(statement.test)
         ):
-            scope.add_request_facts(removed=[Fact.RELAY_RESULT_AWAITED])  # nothing was relayed
+            scope.add_request_facts(
+                removed=[RequestFact.RELAY_RESULT_AWAITED]
+            )  # nothing was relayed
         if "reply.status" in code.text and highest_matching_status(condition.text) < 200:
-            scope.add_request_facts(removed=[Fact.FINAL_RESPONSE])
+            scope.add_request_facts(removed=[RequestFact.FINAL_RESPONSE])
         is_rejected = condition.text == negate_expression(IS_AUTHENTICATED_EXPRESSION).text
         if is_rejected:
             scope.add_request_facts(
-                Fact.AUTH_REJECTION_ALREADY_SENT, removed=[Fact.NOT_YET_REPLIED_OR_RELAYED]
+                RequestFact.AUTH_REJECTION_ALREADY_SENT,
+                removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED],
             )
         branches.append(simplify_nodes(scope.translate_block(body)))
         if (
             is_rejected
             and scope.flow_state
-            and not scope.may_have_request_fact(Fact.AUTH_REJECTION_ALREADY_SENT)
+            and not scope.may_have_request_fact(RequestFact.AUTH_REJECTION_ALREADY_SENT)
         ):
             branches[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
         elif scope.flow_state:

@@ -30,7 +30,7 @@ IN_DIALOG_REQUESTS_MASK: Final = sum(2 << 2 * at for at in range(len(TRACKED_SIP
 ACK_MASK: Final = _METHOD_MASKS["ACK"]
 
 
-class Fact(StrEnum):
+class RequestFact(StrEnum):
     """A condition, such as "the request has been relayed", that the converter's flow analysis
     tracks through a script.
 
@@ -183,24 +183,29 @@ REQUEST_ARRIVAL_STATE: Final = FlowState(
         (
             frozenset(
                 {
-                    Fact.NOT_YET_REPLIED_OR_RELAYED,
-                    Fact.PRELOADED_ROUTE_UNCHECKED,
-                    Fact.NOT_RECORD_ROUTED,
-                    Fact.PATH_HEADER_NOT_ADDED,
-                    Fact.NOT_AUTHENTICATED,
+                    RequestFact.NOT_YET_REPLIED_OR_RELAYED,
+                    RequestFact.PRELOADED_ROUTE_UNCHECKED,
+                    RequestFact.NOT_RECORD_ROUTED,
+                    RequestFact.PATH_HEADER_NOT_ADDED,
+                    RequestFact.NOT_AUTHENTICATED,
                 }
             ),
             IN_DIALOG_REQUESTS_MASK >> 1,
         ),
         (
-            frozenset({Fact.NOT_YET_REPLIED_OR_RELAYED}),
+            frozenset({RequestFact.NOT_YET_REPLIED_OR_RELAYED}),
             IN_DIALOG_REQUESTS_MASK,
         ),
     ]
 ).restricted_to_request_types(~ACK_MASK)
 # for a policy with `acks=True`, which gets only those that have a To tag
 ACK_ARRIVAL_STATE: Final = FlowState(
-    [(frozenset({Fact.NOT_YET_REPLIED_OR_RELAYED, Fact.OWN_ROUTE_UNCHECKED}), ACK_MASK)]
+    [
+        (
+            frozenset({RequestFact.NOT_YET_REPLIED_OR_RELAYED, RequestFact.OWN_ROUTE_UNCHECKED}),
+            ACK_MASK,
+        )
+    ]
 ).restricted_to_request_types(IN_DIALOG_REQUESTS_MASK)
 
 
@@ -256,7 +261,11 @@ def narrow_state_by_condition(
             IN_DIALOG_REQUESTS_MASK if test_result else ~IN_DIALOG_REQUESTS_MASK
         )
     if isinstance(test, Call) and test.name in _LOOSE_ROUTE_FUNCTIONS:
-        disproved = Fact.OWN_ROUTE_UNCHECKED if test_result else Fact.NEXT_HOP_FROM_LOOSE_ROUTE
+        disproved = (
+            RequestFact.OWN_ROUTE_UNCHECKED
+            if test_result
+            else RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE
+        )
         return state_before.with_facts(removed=[disproved])
     if isinstance(test, Call) and test.name == "t_check_trans" and test_result:
         return state_before.restricted_to_request_types(~ACK_MASK)  # the core absorbs such an ACK

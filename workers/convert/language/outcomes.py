@@ -28,7 +28,7 @@ from workers.convert.script.index import USE_IN_LOG
 _SERVING_MODES: Final = {"relay", "save", "options_reply", "handle_subscribe"}
 
 
-class Outcome(Enum):
+class ScriptReaction(Enum):
     """What happens to a request for one result of a function."""
 
     CONTINUES = "the script goes on as it does for the other result"
@@ -36,28 +36,28 @@ class Outcome(Enum):
     UNKNOWN = "the converter cannot tell"
 
 
-def outcome_of_result(scope: TranslationScope, call: Call, result: bool) -> Outcome:
+def script_reaction_to_result(scope: TranslationScope, call: Call, result: bool) -> ScriptReaction:
     """Return what the script does if `call`, in the current statement, has this result."""
     statement = scope.statement
     if call is scope.current_call_if_result_unused:
-        return Outcome.CONTINUES
+        return ScriptReaction.CONTINUES
     if isinstance(statement, AssignStatement) and statement.value is call:
         is_used = scope.script.uses_of(format_expression(statement.target)) - {USE_IN_LOG}
-        return Outcome.UNKNOWN if is_used else Outcome.CONTINUES
+        return ScriptReaction.UNKNOWN if is_used else ScriptReaction.CONTINUES
     if not isinstance(statement, IfStatement):
-        return Outcome.UNKNOWN
+        return ScriptReaction.UNKNOWN
     is_true = _test_result(statement.test, call, result)
     if is_true is None:
-        return Outcome.UNKNOWN
+        return ScriptReaction.UNKNOWN
     taken, other = (statement.then_body, statement.else_body)[:: 1 if is_true else -1]
     taken_endings = _endings(scope, taken)
     if not taken_endings and not _endings(scope, other):
-        return Outcome.CONTINUES
+        return ScriptReaction.CONTINUES
     if "serve" not in taken_endings and taken_endings & {"reject", "exit", "drop"}:
         is_conditional = any(isinstance(inner, IfStatement) for inner in taken)
         if not is_conditional or isinstance(taken[-1], JumpStatement):
-            return Outcome.REJECTS
-    return Outcome.UNKNOWN
+            return ScriptReaction.REJECTS
+    return ScriptReaction.UNKNOWN
 
 
 def _test_result(test: Expression, call: Call, result: bool) -> bool | None:

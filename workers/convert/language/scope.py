@@ -13,8 +13,8 @@ from typing import Any, Final, TypeVar
 from workers.convert.language.flow_state import (
     REQUEST_ARRIVAL_STATE,
     UNREACHABLE_CODE_STATE,
-    Fact,
     FlowState,
+    RequestFact,
     narrow_state_by_condition,
 )
 from workers.convert.output.code import (
@@ -508,8 +508,10 @@ class TranslationScope:
             self.is_kamailio or not is_avp or self.is_modparam_enabled("tm.onreply_avp_mode")
         )
         lifetime_by_fact = {
-            Fact.IN_DEFAULT_REPLY_ROUTE: LIFETIME_RESPONSE,
-            Fact.IN_NAMED_REPLY_ROUTE: LIFETIME_TRANSACTION if is_shared else LIFETIME_RESPONSE,
+            RequestFact.IN_DEFAULT_REPLY_ROUTE: LIFETIME_RESPONSE,
+            RequestFact.IN_NAMED_REPLY_ROUTE: LIFETIME_TRANSACTION
+            if is_shared
+            else LIFETIME_RESPONSE,
         }
         found = {
             each for fact, each in lifetime_by_fact.items() if self.may_have_request_fact(fact)

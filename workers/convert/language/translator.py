@@ -25,8 +25,8 @@ from workers.convert.language.expressions import translate_condition, translate_
 from workers.convert.language.flow_state import (
     REQUEST_ARRIVAL_STATE,
     UNREACHABLE_CODE_STATE,
-    Fact,
     FlowState,
+    RequestFact,
 )
 from workers.convert.language.idioms import find_unconverted_actions
 from workers.convert.language.scope import (
@@ -133,8 +133,12 @@ class RouteTranslator(TranslationScope):
         is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
         self.flow_state = entry_state = entry_state or REQUEST_ARRIVAL_STATE
         if kind == "onreply_route":
-            fact = Fact.IN_NAMED_REPLY_ROUTE if block.name else Fact.IN_DEFAULT_REPLY_ROUTE
-            self.flow_state = entry_state.with_facts([fact, Fact.FINAL_RESPONSE])
+            fact = (
+                RequestFact.IN_NAMED_REPLY_ROUTE
+                if block.name
+                else RequestFact.IN_DEFAULT_REPLY_ROUTE
+            )
+            self.flow_state = entry_state.with_facts([fact, RequestFact.FINAL_RESPONSE])
         self.current_function = RouteTranslationState(key, context)
         self.flow_state_at_returns = UNREACHABLE_CODE_STATE
         self.return_code = None
@@ -187,7 +191,10 @@ class RouteTranslator(TranslationScope):
         the script shows which one that is.
         """
         is_open = not self.is_kamailio and self.script.is_before_opensips_3_1() is None
-        if not is_open or Fact.REQUEST_RELAYED not in self.current_function.added_request_facts:
+        if (
+            not is_open
+            or RequestFact.REQUEST_RELAYED not in self.current_function.added_request_facts
+        ):
             return
         assumed = "before" if self.script.is_treated_as_before_opensips_3_1() else "since"
         text = (
@@ -271,7 +278,7 @@ class RouteTranslator(TranslationScope):
         self.statement_last_line = statement.last_line
         self.skip_reasons = []
         size = len(self.emitted_nodes)
-        is_late = self.may_have_request_fact(Fact.RELAY_RESULT_AWAITED)
+        is_late = self.may_have_request_fact(RequestFact.RELAY_RESULT_AWAITED)
         verdict_count = len(self.report.verdicts_with_line_ranges)
         _STATEMENT_TRANSLATORS[type(statement)](self, statement)  # type: ignore[operator]
         code_nodes = self.emitted_nodes[size:]
@@ -294,7 +301,7 @@ class RouteTranslator(TranslationScope):
             is_late
             and is_simple
             and code_nodes
-            and not self.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+            and not self.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
             and not self.is_in_log_statement
         ):
             self.add_report_note("this runs only after the relay has its final response")
@@ -435,7 +442,7 @@ class RouteTranslator(TranslationScope):
         is_default_route = self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
         if is_default_route and return_code is not None:
             return return_code <= 0 if self.is_kamailio else return_code == 0
-        is_called_by_it = self.may_have_request_fact(Fact.IN_DEFAULT_REPLY_ROUTE)
+        is_called_by_it = self.may_have_request_fact(RequestFact.IN_DEFAULT_REPLY_ROUTE)
         if is_default_route or (self.is_kamailio and is_called_by_it and return_code == 0):
             self.add_report_note("in the default reply route, this result may drop the response")
         return False
@@ -454,11 +461,11 @@ class RouteTranslator(TranslationScope):
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""
         context = self.routing_phase
         if context == ROUTING_PHASE_REQUEST and self.may_have_request_fact(
-            Fact.NOT_YET_REPLIED_OR_RELAYED
+            RequestFact.NOT_YET_REPLIED_OR_RELAYED
         ):
             is_relayed = (
                 self.read_variable("relayed")
-                if self.may_have_request_fact(Fact.REQUEST_RELAYED)
+                if self.may_have_request_fact(RequestFact.REQUEST_RELAYED)
                 else FALSE_LITERAL
             )
             self.emit_guarded(negate_expression(is_relayed), "request.drop()")
@@ -469,9 +476,9 @@ class RouteTranslator(TranslationScope):
                 PythonExpression("reply.status < 200", BOOL_TYPE, COMPARISON_PRECEDENCE),
                 "reply.drop()",
             )
-            if self.may_have_request_fact(Fact.FINAL_RESPONSE) and (
+            if self.may_have_request_fact(RequestFact.FINAL_RESPONSE) and (
                 self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
-                or self.may_have_request_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+                or self.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
             ):
                 self.add_report_note("only provisional responses can be dropped")
         self._emit_jump(JumpNode("exit"))

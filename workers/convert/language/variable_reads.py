@@ -13,7 +13,7 @@ from functools import cache
 from typing import Final
 
 from workers.convert.functions.shared_tables import read_table_entry
-from workers.convert.language.flow_state import Fact
+from workers.convert.language.flow_state import RequestFact
 from workers.convert.language.scope import ROUTING_PHASE_REPLY, TranslationScope
 from workers.convert.language.script_variables import (
     avp_stack,
@@ -227,7 +227,7 @@ def _translate_without_transformations(
         ):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()")
         is_contact_uri = key.startswith(("ct.fields(uri", "sel(contact.uri"))
-        if is_contact_uri and scope.may_have_request_fact(Fact.NAT_CONTACT_FIXED):
+        if is_contact_uri and scope.may_have_request_fact(RequestFact.NAT_CONTACT_FIXED):
             scope.add_report_note(f"{text} is the received URI, without the source address")
         return code._replace(text=code.text.replace("MESSAGE", python_for_received_message(scope)))
     reader = scope.variable_read_translators.get(

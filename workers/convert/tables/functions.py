@@ -23,9 +23,9 @@ reported.
 from typing import Final
 
 from workers.convert.tables import access, messages, routing
-from workers.convert.tables.mappings import parse_name_mapping_table
+from workers.convert.tables.mappings import parse_conversion_rules
 
 UNPARSED_FUNCTION_CONVERSIONS: Final = "".join(
     topic.FUNCTION_CONVERSION_TABLE.lstrip() for topic in (routing, messages, access)
 )
-CONVERSION_BY_FUNCTION_NAME: Final = parse_name_mapping_table(UNPARSED_FUNCTION_CONVERSIONS)
+CONVERSION_BY_FUNCTION_NAME: Final = parse_conversion_rules(UNPARSED_FUNCTION_CONVERSIONS)

@@ -23,7 +23,7 @@ def split_words(text: str) -> tuple[str, ...]:
     return tuple(text.split())
 
 
-class NameMapping(NamedTuple):
+class ConversionRule(NamedTuple):
     """Table entry that maps an OpenSIPS or Kamailio name to its sipherd equivalent."""
 
     original_name: str
@@ -34,7 +34,7 @@ class NameMapping(NamedTuple):
     has_multiple_error_codes: bool = False
 
 
-def parse_name_mapping_table(table: str) -> dict[str, NameMapping]:
+def parse_conversion_rules(table: str) -> dict[str, ConversionRule]:
     """Parse a text table of OpenSIPS or Kamailio names and their sipherd equivalents. Return the
     entries by original name. functions.py describes the format.
     """
@@ -48,7 +48,7 @@ def parse_name_mapping_table(table: str) -> dict[str, NameMapping]:
         names, _, signature = line.removesuffix(" $rc").partition(" (")
         details = tuple(signature[:-1].split(", ")) if signature else (), line.endswith(" $rc")
         for name in names.split():
-            entries[name] = NameMapping(
+            entries[name] = ConversionRule(
                 name, equivalent, mode, severity or SEVERITY_ROUTING, *details
             )
     return entries

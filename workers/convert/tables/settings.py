@@ -25,7 +25,7 @@ from __future__ import annotations
 from fnmatch import fnmatchcase
 from typing import Final
 
-from workers.convert.tables.mappings import NameMapping, parse_name_mapping_table
+from workers.convert.tables.mappings import ConversionRule, parse_conversion_rules
 
 SETTING_TABLE_TEXT: Final = """
 [listen] udp, tcp, tls, ws, wss | listener
@@ -472,7 +472,7 @@ FUNCTIONS_BY_PASSIVE_MODULE: Final = {
 _NOTE_FOR_MODULE_INERT_ON_LOAD: Final = (
     "only provides functions and parameters, which are listed where they are used"
 )
-CONVERSION_RULE_BY_SETTING: Final = parse_name_mapping_table(
+CONVERSION_RULE_BY_SETTING: Final = parse_conversion_rules(
     f"{SETTING_TABLE_TEXT}{_NOTE_FOR_MODULE_INERT_ON_LOAD} | nothing\n"
     f" {' '.join(f'{name}.so' for name in _MODULES_INERT_ON_LOAD.split())}"
 )
@@ -481,7 +481,7 @@ _WILDCARD_SETTING_NAMES: Final = [
 ]
 
 
-def find_setting_conversion_rule(name: str, value: str) -> NameMapping:
+def find_setting_conversion_rule(name: str, value: str) -> ConversionRule:
     """Return the conversion rule for a script setting; for an unknown one, a rule to report it."""
     for key in (f"{name}={value}", name):
         if key in CONVERSION_RULE_BY_SETTING:
@@ -490,4 +490,4 @@ def find_setting_conversion_rule(name: str, value: str) -> NameMapping:
         key = f"{name}={value}" if "=" in pattern else name
         if ("." in pattern) == ("." in name) and fnmatchcase(key, pattern):
             return CONVERSION_RULE_BY_SETTING[pattern]
-    return NameMapping(name, "not converted: check what it does in the old server", "missing")
+    return ConversionRule(name, "not converted: check what it does in the old server", "missing")

@@ -208,13 +208,13 @@ CALLEE = b"sip:100@198.51.100.20"
 
 async def default_call_policy(request: Request) -> None:
     if await request.authorize() is not None:
-        request.add_header("X-Account", request.relay_state.authenticated_caller)
+        request.add_header("X-Account", request.forwarding.authenticated_caller)
         request.relay()
 
 
 async def general_call(request: Request) -> None:
     if await request.authorize(realm=b"example.com") is not None:
-        request.add_header("X-Account", request.relay_state.authenticated_caller)
+        request.add_header("X-Account", request.forwarding.authenticated_caller)
         request.relay()
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.core.pending import TIMED_OUT, PendingResult
+from proxy.core.pending import TIMED_OUT, AsyncOperation
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND
@@ -184,7 +184,7 @@ def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) 
     world = AuthWorld(tmp_path)
     for _ in range(MAX_PENDING_POLICY_LOOKUPS):
         world.worker.pending_policy_operations.try_add_with_timeout(
-            PendingResult(), 9.0, world.worker.now
+            AsyncOperation(), 9.0, world.worker.now
         )
     assert Phone(world, b"alice", b"wonderland").register() == 503
     assert (world.database.queries, world.auth.user_lookup.is_db_down) == ([], False)

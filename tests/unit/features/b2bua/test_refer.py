@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.dialog.bridge import CallEndpoint
+from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.features.b2bua.refer import ReferTarget, parse_refer_to, transferee_name_addr
 from proxy.features.b2bua.reinvite import update_remote_target
@@ -76,7 +76,9 @@ def test_identity_of_transferee_shown_to_target(is_caller, to, name):
     record.mangled_from_uri = b"sip:anonymous@example.com"
     record.callees = [Leg(b"b")]
     assert (
-        transferee_name_addr(refer(to=to), record, CallEndpoint(record.key, b"", b"b", is_caller))
+        transferee_name_addr(
+            refer(to=to), record, CallPartyReference(record.key, b"", b"b", is_caller)
+        )
         == name
     )
 
@@ -99,9 +101,11 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
 def test_remote_target_is_updated_only_to_reachable_contact(side, contact, is_followed):
     record, before = DialogRecord(b"x\0a", callees=[side]), side.contact
     record.caller.contact = PRIVATE
-    assert not update_remote_target(record, CallEndpoint(record.key, b"", b"unknown", True), OTHER)
+    assert not update_remote_target(
+        record, CallPartyReference(record.key, b"", b"unknown", True), OTHER
+    )
     assert (
-        update_remote_target(record, CallEndpoint(record.key, b"", b"b", False), contact)
+        update_remote_target(record, CallPartyReference(record.key, b"", b"b", False), contact)
         == is_followed
     )
     assert side.contact == (contact if is_followed else before)

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     mark_party_as_departed,
     store_transfer_state,
@@ -86,7 +86,9 @@ def withhold(record) -> None:
         (withhold, True),
         (lambda record: store_transfer_state(record, TransferState(STEP_CALLING_TARGET)), False),
         (
-            lambda record: mark_party_as_departed(record, CallEndpoint(record.key, b"", b"", True)),
+            lambda record: mark_party_as_departed(
+                record, CallPartyReference(record.key, b"", b"", True)
+            ),
             False,
         ),
     ],

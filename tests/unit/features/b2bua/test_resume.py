@@ -5,7 +5,7 @@ import pytest
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
-    CallEndpoint,
+    CallPartyReference,
     TransferState,
     mark_party_as_departed,
     store_transfer_state,
@@ -43,7 +43,7 @@ def test_billed_account_carries_over_to_new_call(payer):
     dialog = bridge_manager.load_dialog(before.key)
     if payer != b"alice@example.com":  # this user's phone had forwarded the call
         assert dialog.edit_record(lambda record: setattr(record, "forwarded_by", payer) is None)
-    callee = CallEndpoint(dialog.key, dialog.did, before.callees[0].tag, False)
+    callee = CallPartyReference(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
@@ -87,7 +87,10 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
     bridge_manager = flow.world.bridge_manager
     dialog = bridge_manager.load_dialog(b"x\0alice2")
     transfer_state = make_server_initiated_transfer(
-        CallEndpoint(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge"
+        CallPartyReference(dialog.key, dialog.did, b"bob", is_caller),
+        ABROAD,
+        b"chance",
+        b"b2b_bridge",
     )
     assert dialog.edit_record(
         lambda record: not setattr(record, "forwarded_by", b"a@b@example.com")
@@ -108,7 +111,7 @@ def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     flow.run(["ack far"])
     dialog = flow.world.bridge_manager.load_dialog(b"x\0far")
     transfer_state = make_server_initiated_transfer(
-        CallEndpoint(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
+        CallPartyReference(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
     )
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
     flow.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
@@ -127,7 +130,7 @@ def test_unauthenticated_from_identity_is_not_billed():
     assert dialog.edit_record(
         lambda record: setattr(record, "flags", record.flags & ~FLAG_CALLER_AUTHENTICATED) is None
     )
-    callee = CallEndpoint(dialog.key, dialog.did, before.callees[0].tag, False)
+    callee = CallPartyReference(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
@@ -139,7 +142,7 @@ def test_unauthenticated_from_identity_is_not_billed():
 def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
-    endpoint = CallEndpoint(record.key, b"", b"b", is_caller)
+    endpoint = CallPartyReference(record.key, b"", b"b", is_caller)
     user = resume.billed_user_for_transfer_command(
         PolicyKit().world.worker, [(record, endpoint.other_party_endpoint), (record, endpoint)]
     )
@@ -151,7 +154,7 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     call = Call()
     (before,) = call.records()
     bridge_manager = call.kit.world.bridge_manager
-    caller = CallEndpoint(before.key, b"", before.callees[0].tag, True)
+    caller = CallPartyReference(before.key, b"", before.callees[0].tag, True)
     transfer_state = TransferState(
         STEP_AWAITING_TARGET_OFFER,
         target_call_key=before.key,
@@ -196,7 +199,7 @@ def test_transferee_is_not_moved_into_ended_call():
         ),
         (
             lambda record, leg: mark_party_as_departed(
-                record, CallEndpoint(b"", b"", leg.tag, True)
+                record, CallPartyReference(b"", b"", leg.tag, True)
             ),
             False,
         ),
@@ -216,7 +219,7 @@ def test_consultation_call_must_be_live_and_include_transferor(change, expected)
         bridge_manager, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
     )
     assert (consultation and consultation[0]) == (
-        CallEndpoint(before.key, before.did.encode(), leg.tag, True) if expected else None
+        CallPartyReference(before.key, before.did.encode(), leg.tag, True) if expected else None
     )
 
 
@@ -364,7 +367,7 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
 def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
     parties = [
-        (dialog_record, CallEndpoint(dialog_record.key, b"", b"x", True))
+        (dialog_record, CallPartyReference(dialog_record.key, b"", b"x", True))
         for dialog_record in (first, second)
     ]
     assert (
@@ -379,7 +382,7 @@ def test_first_2xx_to_ping_updates_remote_target():
     (before,) = call.records()
     (leg,), targets = before.callees, []
     ping = SessionRefreshResponseHandler(
-        call.kit.world.bridge_manager, CallEndpoint(before.key, b"", leg.tag, False)
+        call.kit.world.bridge_manager, CallPartyReference(before.key, b"", leg.tag, False)
     )
     for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
         data = call.answer.message.data.replace(b" 200 ", status, 1)

@@ -12,7 +12,7 @@ from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES
 from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, LEG_FLAG_CALLEE_IS_EXTERNAL
-from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -373,14 +373,14 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
     for leg in (record.callees[0], replace(record.callees[0], tag=b"other")):
         for to_caller in (False, True):
             flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
-                record, leg, to_caller, "INFO", 9, print, RequestContent()
+                record, leg, to_caller, "INFO", 9, print, HeadersAndBody()
             )
     sides = [flow.phones[name].at for name in ("bob", "alice")]
     assert [datagram.to for datagram in flow.world.collect_sent_messages()] == sides * 2
 
 
 def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
-    (record,), offer = records(flow.world.dialog_table), RequestContent(b"X: 1\r\n", b"v=0\r\n")
+    (record,), offer = records(flow.world.dialog_table), HeadersAndBody(b"X: 1\r\n", b"v=0\r\n")
     flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
         record, record.callees[0], False, "INVITE", 9, print, offer
     )
@@ -436,7 +436,7 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
     """The receiver of the callback may have to ACK each 2xx."""
     (record,), statuses = records(flow.world.dialog_table), []
     for number, status in ((8, 200), (9, 488)):
-        arguments = "INVITE", number, print, RequestContent()
+        arguments = "INVITE", number, print, HeadersAndBody()
         flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
             record, record.callees[0], False, *arguments, on_response=statuses.append
         )

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
-from proxy.dialog.record import packed_dialog_count_increment
+from proxy.dialog.record import dialog_counter_increment
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -59,7 +59,7 @@ class Nodes:
                 commit_stamp,
                 body,
                 get_u32(body, NEXT_TIMER_CHECK_AT_S_OFFSET),
-                packed_dialog_count_increment(body[STATE_OFFSET]),
+                dialog_counter_increment(body[STATE_OFFSET]),
             )
 
     def advance(self, seconds: float) -> None:

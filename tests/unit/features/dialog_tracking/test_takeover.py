@@ -271,7 +271,7 @@ def test_ack_is_not_postponed_past_an_invite_to_its_host(node: Node, status, rem
     invite, layer = node.dial("+4930"), node.world.layer
     node.world.collect_sent_messages = list  # leave the messages in the outbox
     node.answer(invite, status, headers=challenge())
-    assert len(layer.pop_postponable_acks()) == 2 - len(remaining)
+    assert len(layer.pop_failure_acks_to_send_last()) == 2 - len(remaining)
     assert [entry[0].split()[0] for entry in layer.outbox] == remaining
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import CallEndpoint, store_transfer_state
+from proxy.dialog.bridge import CallPartyReference, store_transfer_state
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import BYE_PENDING_FLAGS
-from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.gateways.failover import Gateways
@@ -396,7 +396,7 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
     own, digests, statuses, received = kit.world.bridge_manager.in_dialog_sender, set(), [], []
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode_dialog_record(*kit.world.dialog_table.scan(0, 1000)[0][0])
-        arguments = "INVITE", number, statuses.append, RequestContent(body=body)
+        arguments = "INVITE", number, statuses.append, HeadersAndBody(body=body)
         own.send_in_dialog_request(
             record, record.callees[0], False, *arguments, on_response=received.append
         )
@@ -443,7 +443,7 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     answered_call(kit)
     bridge_manager = kit.world.bridge_manager
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
-    leaving_party = CallEndpoint(key, b"", b"callee-5060", True)
+    leaving_party = CallPartyReference(key, b"", b"callee-5060", True)
     plan = make_server_initiated_transfer(
         leaving_party, b"sip:carol@example.com", b"chance", b"b2b_bridge"
     )

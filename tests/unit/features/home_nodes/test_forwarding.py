@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from proxy.api.request import Request
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.core.targets import is_secure_target, reachable_targets
 from proxy.features.home_nodes.forwarding import HomeNodeRouter, filter_reachable_bindings
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.stored_requests.request_store import RequestStore
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.lookup import Target, lookup
 from proxy.registrar.push import PushRecipient, PushRules
@@ -33,7 +33,7 @@ PHONE_ADDRESSES = {"alice": "192.0.2.9:5060", "bob": "198.51.100.2:5060"}
 
 
 def home_router(own: bytes, others: dict[int, bytes]) -> HomeNodeRouter:
-    return HomeNodeRouter(Signer(b"s" * 32), own, others)
+    return HomeNodeRouter(BranchAndRouteSigner(b"s" * 32), own, others)
 
 
 def invite(call_id: bytes = b"call", route: bytes = b"") -> Message:
@@ -45,7 +45,7 @@ def invite(call_id: bytes = b"call", route: bytes = b"") -> Message:
 
 def looked_up(directory: Path, bindings: list[Binding]) -> list[Target]:
     table = LocationTable.create(str(directory / "location"), 64)
-    assert table.commit(b"bob", 0, encode(bindings), 2_000, len(bindings))
+    assert table.commit(b"bob", 0, encode_bindings(bindings), 2_000, len(bindings))
     targets = lookup(table, b"bob", "INVITE", 1_000)
     table.close()
     return targets
@@ -185,7 +185,7 @@ def two_homes(parent: Path, policy=None, **more: Any) -> tuple[World, World, Scr
     bob = ScriptedPhone("bob", address(PHONE_ADDRESSES["bob"]))
     munich.deliver(bob.register(), bob.at)
     payload = munich.location.read_with_commit_stamp(b"bob@example.com")[0]
-    assert decode(payload)[0].origin_node == 2
+    assert decode_bindings(payload)[0].origin_node == 2
     commit_location_record(berlin.location, b"bob@example.com", 0, payload)
     return berlin, munich, bob
 
@@ -207,10 +207,10 @@ def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     berlin, _, _ = two_homes(tmp_path, messaging_policy)
     berlin.worker.features[HomeNodeRouter].peer_addresses[3] = b"203.0.113.1:5060"
     payload, commit_stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")
-    (desk,), (mobile,) = decode(payload), decode(payload)
+    (desk,), (mobile,) = decode_bindings(payload), decode_bindings(payload)
     mobile.contact, mobile.origin_node = b"sip:bob@203.0.113.2", 3
     commit_location_record(
-        berlin.location, b"bob@example.com", commit_stamp, encode([desk, mobile])
+        berlin.location, b"bob@example.com", commit_stamp, encode_bindings([desk, mobile])
     )
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     sent = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.local_names import ServerIdentity
-from proxy.registrar.binding import decode
+from proxy.registrar.binding import decode_bindings
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import address_with_transport
 from workers.testing.fake_worker import Sent, address
@@ -95,7 +95,7 @@ def test_accepted_register_stores_binding_for_nat_keepalive(kit: PolicyKit) -> N
     assert not kit.world.worker.registrar.location_table.count
     kit.answer(register(kit), 200)
     ((_, payload),) = kit.world.worker.registrar.location_table.scan(0, 9)[0]
-    (phone,) = decode(payload)
+    (phone,) = decode_bindings(payload)
     assert (phone.received, phone.socket) == (b"203.0.113.9:40001", b"192.0.2.100:5060")
 
 
@@ -147,7 +147,7 @@ def test_closed_connection_yields_430(kit: PolicyKit) -> None:
     kit.answer(sent, 200)
     assert phone.flows.has_registration(phone.flow)  # so it is not closed as unused
     ((_, payload),) = kit.world.worker.registrar.location_table.scan(0, 9)[0]
-    assert decode(payload)[0].socket == b"192.0.2.100:5060;transport=tcp"
+    assert decode_bindings(payload)[0].socket == b"192.0.2.100:5060;transport=tcp"
     path = sent.header("Path")
     assert path is not None
     (invite,) = call(kit, path)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from proxy.api.server import Task
+from proxy.api.server import PolicyBackgroundTask
 from proxy.core.local_names import ServerIdentity
 from proxy.features.lookups.http_lookup import (
     PUSH_NOTIFICATION_URL_MARKER,
@@ -21,7 +21,7 @@ from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.push import PushRecipient, PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.header_ids import FROM
-from tests.support.calls.bench import relay_of, request
+from tests.support.calls.bench import forwarding_state_of, request
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World
 from tests.support.features.push_phones import TOKEN, Phones, statuses
@@ -155,17 +155,17 @@ def test_push_includes_caller_id_unless_withheld(phones, caller, caller_id):
 
 
 def test_push_has_caller_id_as_rewritten_by_policy(tmp_path):
-    relay = relay_of(World(tmp_path), request())
-    relay.rewrite_dialog_header(FROM, b'"Sales" <sip:100@example.com>;tag=a')
-    assert push_caller_fields(relay) == {"caller": "sip:100@example.com", "name": "Sales"}
-    relay.rewrite_dialog_header(
+    forwarding = forwarding_state_of(World(tmp_path), request())
+    forwarding.rewrite_dialog_header(FROM, b'"Sales" <sip:100@example.com>;tag=a')
+    assert push_caller_fields(forwarding) == {"caller": "sip:100@example.com", "name": "Sales"}
+    forwarding.rewrite_dialog_header(
         FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300)
     )
-    assert push_caller_fields(relay) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
-    relay.rewrite_dialog_header(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
-    assert push_caller_fields(relay)["name"] == "J\ufffdrg"
-    relay.pending_header_changes.add(b"Privacy", b"id")
-    assert push_caller_fields(relay) == {"caller": "", "name": ""}
+    assert push_caller_fields(forwarding) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
+    forwarding.rewrite_dialog_header(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
+    assert push_caller_fields(forwarding)["name"] == "J\ufffdrg"
+    forwarding.pending_header_changes.add(b"Privacy", b"id")
+    assert push_caller_fields(forwarding) == {"caller": "", "name": ""}
 
 
 @pytest.mark.parametrize(("after", "max_delay_s"), [(0.5, 0.2), (5.5, 0.2), (8.5, 1.0)])
@@ -465,7 +465,7 @@ def test_caller_gets_100_promptly_while_waiting_for_push(phones):
 def test_server_lookup_includes_disconnected_phone_with_push_token(phones, token):
     phones.register(token=token)
     phones.sleep()
-    targets = Task(phones.kit.world.worker).lookup("sip:bob@example.com")
+    targets = PolicyBackgroundTask(phones.kit.world.worker).lookup("sip:bob@example.com")
     assert len([target for target in targets if b":5062" in target.uri]) == bool(token)
 
 
@@ -522,7 +522,7 @@ def test_request_is_not_stored_while_row_is_locked(phones):
     table, world = phones.table, phones.kit.world
     table.lock_stripe(table.hash_key(b"key") & table.lock_stripe_mask)
     assert not world.worker.features[RequestStore].store(
-        b"key", relay_of(world, request()), world.worker.wall + 9
+        b"key", forwarding_state_of(world, request()), world.worker.wall + 9
     )
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(b"key")))
 

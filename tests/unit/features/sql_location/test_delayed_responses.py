@@ -13,7 +13,7 @@ from proxy.limits.counters import (
     DATABASE_WAIT_TIMEOUTS,
     RESPONSES_DELAYED_FOR_DATABASE,
 )
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.storage.rejected_writes import (
     MAX_REJECTED_WRITES,
@@ -203,7 +203,7 @@ def test_row_rejected_before_response_is_queued_gets_500():
         {aor_change_hash(AOR, binding.replication_version)}, 9
     )
     others = [Binding(b"sip:alice@192.0.2.%d" % number, b"call") for number in (5, 6)]
-    table = Table(9, encode([*others, binding]))
+    table = Table(9, encode_bindings([*others, binding]))
     for changed in (True, False):
         request = Request()
         assert queue.queue_until_bindings_stored(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]

@@ -8,9 +8,9 @@ import pytest
 
 from proxy.api.request import Policy, Request
 from proxy.constants import reason_phrase
-from proxy.core.pending import TIMED_OUT, PendingResult
+from proxy.core.pending import TIMED_OUT, AsyncOperation
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
 from tests.support.calls.policies import no_response
 from tests.support.calls.scripted_phone import ScriptedPhone
@@ -28,13 +28,13 @@ class Node(World):
     def __init__(self, directory: Path, policy: Policy | None = None, capacity: int = 100) -> None:
         listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
         super().__init__(directory, policy, transaction_capacity=capacity, listeners=listeners)
-        self.queries: list[tuple[int, FieldValues, PendingResult]] = []
+        self.queries: list[tuple[int, FieldValues, AsyncOperation]] = []
         self.worker.features[SqlOnlyLocationClient] = SqlOnlyLocationClient(
             self.worker, self.query, b"Retry-After: 7\r\n"
         )
         self.alice = ScriptedPhone("alice", ALICE)
 
-    def query(self, kind: int, fields: FieldValues, pending: PendingResult) -> None:
+    def query(self, kind: int, fields: FieldValues, pending: AsyncOperation) -> None:
         self.queries.append((kind, fields, pending))
 
     def complete_query(self, result: object) -> list[Sent]:
@@ -96,7 +96,9 @@ def test_callee_is_looked_up_for_every_call(node):
     assert (kind, fields) == (QueryKind.LOOK_UP_BINDINGS, [b"bob@example.com"])
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires_at = node.worker.wall + 3_600
-    (invite,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
+    (invite,) = node.complete_query(
+        StorageResult(QueryStatus.ANSWERED, [[encode_bindings([binding])]])
+    )
     assert str(invite) == "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"
     node.call("sip:bob@example.com")
     assert len(node.queries) == 2
@@ -113,7 +115,7 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
     sent = node.deliver(invite.replace(b"INVITE", b"CANCEL"), ALICE)
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires_at = node.worker.wall + 3_600
-    sent += node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
+    sent += node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode_bindings([binding])]]))
     assert [(datagram.to, datagram.line[:3]) for datagram in sent] == [
         (ALICE, "200"),
         (ALICE, "487"),
@@ -139,7 +141,7 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
     binding.expires_at = node.worker.wall + 3_600
     for user in ("bob", "carol", "dave", "bob"):
         node.call(f"sip:{user}@example.com")
-        node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
+        node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode_bindings([binding])]]))
         node.wait(1)
     for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
         node.worker.features[SqlOnlyLocationClient].expire_fetched_records(node.start_time + since)
@@ -150,7 +152,7 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
 
 
 def test_full_location_table_is_counted_but_not_an_error(node):
-    record = encode([Binding(b"sip:bob@192.0.2.2:5060")])
+    record = encode_bindings([Binding(b"sip:bob@192.0.2.2:5060")])
     for number in range(node.location.capacity + 1):
         node.worker.features[SqlOnlyLocationClient].cache_record(b"%d" % number, record)
     assert node.worker.registrar.error_counts.table_full_errors == 1

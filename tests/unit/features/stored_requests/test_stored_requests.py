@@ -13,12 +13,12 @@ from proxy.features.stored_requests.request_store import (
     StoredRequest,
     stored_request_key,
 )
-from proxy.registrar.binding import decode
+from proxy.registrar.binding import decode_bindings
 from proxy.registrar.expire import standalone_expiry_cutoffs
 from proxy.shm.location_table import LocationTable
 from proxy.sip.address import address_from_sockaddr
 from proxy.sip.message import parse
-from tests.support.calls.bench import relay_of, request
+from tests.support.calls.bench import forwarding_state_of, request
 from workers.testing.policy_kit import PolicyKit
 
 POLICY = '''"""A time limit for phones, another way for those who are busy."""
@@ -132,10 +132,12 @@ def test_row_version_increases_with_each_change(kit):
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
     ((key, payload),) = worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]
-    seen.append(decode(payload)[0])
+    seen.append(decode_bindings(payload)[0])
     kit.answer(invite, 200)
     seen.append(
-        decode(worker.features[RequestStore].shared_request_table.read_with_commit_stamp(key)[0])[0]
+        decode_bindings(
+            worker.features[RequestStore].shared_request_table.read_with_commit_stamp(key)[0]
+        )[0]
     )
     assert 0 < seen[0].replication_version < seen[1].replication_version
     assert seen[0].origin_node == seen[1].origin_node == worker.registrar.rules.node
@@ -144,11 +146,13 @@ def test_row_version_increases_with_each_change(kit):
 
 
 def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
-    worker, relay = kit.world.worker, relay_of(kit.world, request())
+    worker, forwarding = kit.world.worker, forwarding_state_of(kit.world, request())
     request_store = RequestStore(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
     for number in range(ROWS_PER_SCAN_BATCH + 1):
-        assert request_store.store(b"%d" % number, relay, worker.wall + 1)
-    row = StoredRequest(worker.wall + 1, 1, 77, 0, relay.source.sockaddr, relay.message.data)
+        assert request_store.store(b"%d" % number, forwarding, worker.wall + 1)
+    row = StoredRequest(
+        worker.wall + 1, 1, 77, 0, forwarding.source.sockaddr, forwarding.message.data
+    )
     assert request_store.list_stored_requests() == [row] * (ROWS_PER_SCAN_BATCH + 1)
     request_store.delete_expired_requests(standalone_expiry_cutoffs(1, worker.wall + 2))
     assert request_store.list_stored_requests() == []

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
@@ -28,8 +28,8 @@ from proxy.sip.message import parse
 from proxy.sip.scanner import hash_call_id
 from tests.support.calls.bench import request
 
-SIGNER = Signer(b"a secret of some length")
-OTHER = Signer(b"another secret of such a length")
+SIGNER = BranchAndRouteSigner(b"a secret of some length")
+OTHER = BranchAndRouteSigner(b"another secret of such a length")
 
 
 def test_token_decrypts_only_with_same_secret_and_context():
@@ -57,7 +57,7 @@ def test_token_decrypts_only_with_same_secret_and_context():
 )
 def test_token_is_decrypted_by_another_signer_with_same_secret(text):
     for packs in (False, True):
-        other_signer = Signer(b"a secret of some length")
+        other_signer = BranchAndRouteSigner(b"a secret of some length")
         token = encrypt_token(SIGNER, b"branch", [text, b""], packs)
         assert decrypt_token(other_signer, b"branch", token, packs) == [text, b""]
 
@@ -148,7 +148,7 @@ def test_replaces_parameters_are_case_insensitive():
 
 def test_cache_of_rewritten_values_is_limited():
     signer, hiding = (
-        Signer(b"a secret of some length"),
+        BranchAndRouteSigner(b"a secret of some length"),
         TopologyHidingState(b"b", server_routes=b"<sip:h;lr;did=1>"),
     )
     for show in (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.signing.encryption import encrypt_token
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.features.topology_hiding.via_token import read_via_token
 from proxy.sip.message import Message, parse
@@ -20,7 +20,7 @@ def response(status: int, token: bytes) -> Message:
 
 
 def test_token_leaves_the_cache_with_the_final_response_and_stays_readable():
-    signer = Signer(b"a secret of some length")
+    signer = BranchAndRouteSigner(b"a secret of some length")
     lower_via = b"SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKtheirs"
     texts = [DIRECTION_TO_CALLER, lower_via, b"", b"", *TopologyHidingState().to_fields()]
     token = encrypt_token(signer, BRANCH, texts, True)
@@ -30,6 +30,6 @@ def test_token_leaves_the_cache_with_the_final_response_and_stays_readable():
 
 
 def test_token_with_other_fields_is_ignored():
-    signer = Signer(b"a secret of some length")
+    signer = BranchAndRouteSigner(b"a secret of some length")
     token = encrypt_token(signer, BRANCH, [DIRECTION_TO_CALLER, b"too few"], True)
     assert read_via_token(signer, response(200, token)) is None

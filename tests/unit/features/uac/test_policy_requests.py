@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.api.server import Task
+from proxy.api.server import PolicyBackgroundTask
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
-from proxy.core.client_request import ClientRequest
+from proxy.core.client_request import UacRequest
 from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.uac.policy_requests import PolicyRequestSpec, validate_request_spec
@@ -171,7 +171,7 @@ def test_request_ids_differ_between_workers_and_nodes(tmp_path):
         world = World(directory, node=node)
         world.counters = world.process_table.counters(process)
         world.start_worker()
-        causes.add(Task(world.worker).policy_invocation_id())
+        causes.add(PolicyBackgroundTask(world.worker).policy_invocation_id())
     assert len(causes) == 3
 
 
@@ -316,9 +316,7 @@ def test_full_worker_fails_generated_request_with_503(tmp_path):
     phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
     world.deliver(phone.request("MESSAGE", "sip:bob@192.0.2.2"), phone.at)
     assert world.layer.is_full()
-    client_request = ClientRequest(
-        world.worker, "OPTIONS", b"x", lambda *parts: b"", results.append
-    )
+    client_request = UacRequest(world.worker, "OPTIONS", b"x", lambda *parts: b"", results.append)
     before = world.count("sipherd:transactions_refused")
     client_request.send_to(b"sip:192.0.2.9", b"")
     assert (results, world.collect_sent_messages()) == ([503], [])

@@ -25,7 +25,7 @@ from proxy.errors import SipherdError
 from tests.support.shm.processes import run
 from tests.support.workers.released_state import RECORDED, ReleasedServer
 from workers.cli import start
-from workers.runtime.child import ChildSpec
+from workers.runtime.child import ChildProcessSpec
 from workers.runtime.revision import ConfigRevision
 from workers.settings.sections import Config
 from workers.supervisor import signals, upgrade_state
@@ -47,14 +47,14 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReleasedServer]
     running.close()
 
 
-def hand_over(before: ReleasedServer, /, **otherwise: Any) -> list[ChildSpec]:
+def hand_over(before: ReleasedServer, /, **otherwise: Any) -> list[ChildProcessSpec]:
     """Hand the recorded server's state to this process; return a spec for each child role."""
     state = before.state.model_copy(update={"pid": os.getpid(), **otherwise})
     os.environ[UPGRADE_STATE_FD_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))
     for fd in chain(*state.fds_to_keep_open().values()):
         os.set_inheritable(fd, True)
     return [
-        ChildSpec(role, lambda context: 0)
+        ChildProcessSpec(role, lambda context: 0)
         for role in {saved_child.role for saved_child in state.children}
     ]
 
@@ -64,7 +64,9 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
     routing = before.config.routing.model_copy(update={"script": file})
     config = before.config.model_copy(update={"routing": routing})
 
-    def trial(policy: str, kinds: Callable[[list[ChildSpec]], list[ChildSpec]] = list) -> None:
+    def trial(
+        policy: str, kinds: Callable[[list[ChildProcessSpec]], list[ChildProcessSpec]] = list
+    ) -> None:
         file.write_text(policy)
         os.environ[UPGRADE_DRY_RUN_ENV_VAR] = "1"
         try:
@@ -84,7 +86,7 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
     assert "self_test" in output(REPLYING_POLICY + "def self_test(): 1 / 0")
     assert "this version has no " in output(REPLYING_POLICY, lambda kinds: kinds[1:])
     assert "workers.none" in output(
-        REPLYING_POLICY, lambda kinds: [*kinds, ChildSpec("a", "workers.none")]
+        REPLYING_POLICY, lambda kinds: [*kinds, ChildProcessSpec("a", "workers.none")]
     )
 
 

@@ -17,7 +17,7 @@ import zmq
 from zmq.utils import z85
 
 from proxy.cluster.cluster_outbox import DATA_SOCKET_ID, HEARTBEAT_SOCKET_ID
-from proxy.cluster.frames import Frame, encode_frame
+from proxy.cluster.frames import ClusterFrame, encode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.errors import SipherdError
 from proxy.limits import bounds
@@ -50,7 +50,7 @@ def free_port(host: str = "127.0.0.1") -> int:
 
 
 def frame(sender: int, text: bytes = b"x", hops: int = 0) -> bytes:
-    return encode_frame(Frame(FrameKind.DATA, 1, sender, 2, 5, 1, text, hops))
+    return encode_frame(ClusterFrame(FrameKind.DATA, 1, sender, 2, 5, 1, text, hops))
 
 
 class Nodes:

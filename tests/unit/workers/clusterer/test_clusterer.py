@@ -17,11 +17,16 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.cluster_outbox import DATA_SOCKET_ID
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
 from proxy.cluster.digests import AntiEntropyDigests
-from proxy.cluster.frames import Frame, decode_frame, encode_frame
-from proxy.cluster.link import LinkState
-from proxy.cluster.messages import ClusterHeartbeat, FrameKind, Hello, ProfileAndRateCountsReport
+from proxy.cluster.frames import ClusterFrame, decode_frame, encode_frame
+from proxy.cluster.link import ReplicationLinkState
+from proxy.cluster.messages import (
+    ClusterHeartbeat,
+    FrameKind,
+    HelloMessage,
+    ProfileAndRateCountsReport,
+)
 from proxy.cluster.settings import make_secret_fingerprint
-from proxy.cluster.store import ExpiryCutoffs
+from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode_dialog_record as encode_dialog
 from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, GATEWAY_CALLS_PROFILE, gateway_quota_key
@@ -113,7 +118,7 @@ def test_rows_are_sent_once_to_each_recipient(to, reachable, recipients, cluster
 
 def test_events_are_queued_until_peer_is_reachable(clusterer, context, monkeypatch):
     monkeypatch.setattr(message_relays, "MAX_QUEUED_HISTORY_EVENTS", 3)
-    events = message_relays.HistoryEventRelay(clusterer.topology)
+    events = message_relays.HistoryEventForwarder(clusterer.topology)
     clusterer.set_reachable()
     for number in range(5):
         assert events.send(bytes((InternalMessage.HISTORY_EVENT, number)))
@@ -127,7 +132,7 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, context, monkeypat
     assert clusterer.sent(FrameKind.HISTORY_EVENT) == [(node, b"\x09") for node in (2, 3)], (
         "sent at once while the peers are reachable"
     )
-    frame = Frame(FrameKind.HISTORY_EVENT, 1, 2, 7, 5, 1, b"event")
+    frame = ClusterFrame(FrameKind.HISTORY_EVENT, 1, 2, 7, 5, 1, b"event")
     clusterer.topology.clusters[1].on_frame(encode_frame(frame), 0, WALL)
     assert context.tables.history_event_inbox.pop_batch(9) == [(0, b"", 0, b"event")]
 
@@ -147,7 +152,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, cont
     assert len(sent) == (1 if steady_ms else 2)
     for body in sent:
         torn = b"\x09\0cut" if steady_ms else b""
-        cluster.on_frame(encode_frame(Frame(kind, 1, 2, 7, 5, 1, body + torn)), 0, WALL)
+        cluster.on_frame(encode_frame(ClusterFrame(kind, 1, 2, 7, 5, 1, body + torn)), 0, WALL)
     assert [data for *_, data in context.tables.history_event_inbox.pop_batch(9)] == bodies
 
 
@@ -217,7 +222,7 @@ def test_invalid_peer_frames_are_counted(clusterer, context):
     cluster.on_frame(b"no frame", 0, WALL)
     for kind, epoch, body in (
         (99, 5, b"of a later version"),
-        (FrameKind.HELLO, 5, Hello(1, 0, 0, 0, (LOCATION_TABLE_ID,)).encode()),
+        (FrameKind.HELLO, 5, HelloMessage(1, 0, 0, 0, (LOCATION_TABLE_ID,)).encode()),
         (
             FrameKind.COUNTS,
             4,
@@ -225,7 +230,7 @@ def test_invalid_peer_frames_are_counted(clusterer, context):
         ),  # sent before the peer's last restart
     ):
         for _ in range(2):
-            cluster.on_frame(encode_frame(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
+            cluster.on_frame(encode_frame(ClusterFrame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     error_counters = (
         *(counter_ids.CLUSTER_BAD_FRAMES, counter_ids.CLUSTER_UNKNOWN_FRAMES),
@@ -276,7 +281,7 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, con
         FrameKind.HISTORY_EVENT,
     ):
         cluster.on_frame(
-            encode_frame(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL
+            encode_frame(ClusterFrame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL
         )
     assert cluster.outbox.counters["unknown_frames"] == (0 if is_enabled else 2)
     query_ids = [
@@ -373,9 +378,9 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, contex
     )
     clusterer.set_reachable(2)
     receiver = one.link_by_peer[2].receiver
-    receiver.state, clusterer.topology.last_tick_at = LinkState.FOLLOWING, 77
+    receiver.state, clusterer.topology.last_tick_at = ReplicationLinkState.FOLLOWING, 77
     assert clusterer.run_command("synchronize", table=LOCATION_TABLE_ID) == ""
-    assert (receiver.state, receiver.next_resync_at) == (LinkState.CATCHING_UP, 77)
+    assert (receiver.state, receiver.next_resync_at) == (ReplicationLinkState.CATCHING_UP, 77)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
     commands = CommandRegistry(context)
     more = {"db_id": -1, "description": "none", "sip_addr": "none"}
@@ -413,7 +418,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, contex
 def test_synchronize_uses_any_cluster_with_reachable_node(clusterer):
     one, two = clusterer.topology.clusters.values()
     two.settings = one.settings
-    two.link_by_peer[3].receiver.state = LinkState.FOLLOWING
+    two.link_by_peer[3].receiver.state = ReplicationLinkState.FOLLOWING
     assert clusterer.run_command("synchronize", table=LOCATION_TABLE_ID) == ""
 
 
@@ -478,8 +483,8 @@ def test_state_file_write_failure_is_logged_once(context, lines):
 
 
 def test_synced_state_survives_restart(clusterer, context):
-    clusterer.topology.clusters[1].anti_entropy.mark_local_replica_complete("an operator said so")
-    clusterer.topology.clusters[1].link_by_peer[2].receiver.state = LinkState.CATCHING_UP
+    clusterer.topology.clusters[1].anti_entropy.mark_initial_sync_complete("an operator said so")
+    clusterer.topology.clusters[1].link_by_peer[2].receiver.state = ReplicationLinkState.CATCHING_UP
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
     assert saved_state.load_saved_state(context, WALL).synced_clusters == [1]
     clusterer.topology.clusters[1].anti_entropy.has_completed_initial_sync = False
@@ -817,7 +822,7 @@ def test_status_shows_time_since_last_peer_frame(clusterer, context):
     one = clusterer.topology.clusters[1]
     one.tick(0, WALL)
     beat = decode_frame(one.drain_outbox()[0][2]).body
-    one.on_frame(encode_frame(Frame(FrameKind.HEARTBEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
+    one.on_frame(encode_frame(ClusterFrame(FrameKind.HEARTBEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
     ClusterStatusReporter(clusterer.topology, {}).tick(1_300, WALL)
     status = orjson.loads(context.tables.cluster_status.read())["clusters"][0]["status"]
     assert status["peers"][0]["heard_ms_ago"] == 300
@@ -903,7 +908,7 @@ def test_all_policy_tables_are_compared(context, tmp_path):
     assert context.tables.script_tables["b"].read(b"b\0key") == remote
     store, cutoffs = (
         open_replicated_table_store(context, ["location", "tables"]),
-        ExpiryCutoffs(7, 0, 0, 0),
+        RecordExpiryCutoffs(7, 0, 0, 0),
     )
     keys = b"c\0key", b"of others\0key"
     assert [

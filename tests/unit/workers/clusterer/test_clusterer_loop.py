@@ -17,7 +17,7 @@ import pytest
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT
-from proxy.cluster.frames import Frame, decode_frame, encode_frame
+from proxy.cluster.frames import ClusterFrame, decode_frame, encode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.limits.algorithms import ALGORITHM_TAILDROP
@@ -59,7 +59,7 @@ from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import WakerOfChangeRingReaders
+from workers.system.wakeups import ChangeReaderWaker
 
 WALL = 1_700_000_000_000
 MANY = range(2, 30)
@@ -193,7 +193,7 @@ class World:
 def world(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_RING_READERS)]
     context.stop_fd, context.supervisor_liveness_fd, *context.eventfds_of_change_readers = fds
-    context.waker_for_table_change_readers = WakerOfChangeRingReaders(
+    context.waker_for_table_change_readers = ChangeReaderWaker(
         context.tables.change_ring, context.eventfds_of_change_readers
     )
     context.clusterer_mailbox = Mailbox.open(1 << 16)
@@ -220,8 +220,8 @@ def world(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iter
 
 ROWS = bytes((InternalMessage.PROVISIONED_ROWS,)) + b"\2\0rows"
 EVENT = bytes((InternalMessage.HISTORY_EVENT,)) + b"event"
-FOREIGN = encode_frame(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
-ROWS_RESPONSE = encode_frame(Frame(FrameKind.PROVISIONED_ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
+FOREIGN = encode_frame(ClusterFrame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
+ROWS_RESPONSE = encode_frame(ClusterFrame(FrameKind.PROVISIONED_ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
 TIMELINE = """
 0 not synced, {}, bad frames 0, active for [], node 2: [0, 0]
 0 an event waits for node 2, after 1 iterations
@@ -313,7 +313,7 @@ def schedule_timeline_steps(world, context) -> None:
             one = binding.Binding(b"sip:b@h", b"c", 1)
             one.replication_version, one.origin_node = (WALL + world.now) << 16, 2
             world.store.commit(
-                LOCATION_TABLE_ID, b"%d@example.org" % user, binding.encode([one]), "edge"
+                LOCATION_TABLE_ID, b"%d@example.org" % user, binding.encode_bindings([one]), "edge"
             )
 
     order = command_message("activate", tag="vip")
@@ -458,7 +458,7 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, context):
         context.clusterer_mailbox.put(command_message("set_cap_status", **arguments))
         process.run_iteration(())
     world.now, counts = 1_000, process.clusters_by_id[CLUSTER].profile_and_rate_limit_counts
-    counts.on_peer_counts(
+    counts.on_counts_from_peer(
         2, 1, 1, [(COUNT_KIND_DIALOG_PROFILE, GATEWAY_CALLS_PROFILE + b"\0north", 3)], world.now
     )
     process.run_iteration(())
@@ -571,7 +571,7 @@ def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
 )
 def test_sleeps_until_earliest_cluster_tick(paced, next_ticks, pipes, wait):
     paced.next_tick_at = dict(zip(paced.next_tick_at, next_ticks, strict=True))
-    paced.clusters[0].profile_and_rate_limit_counts.on_peer_counts(
+    paced.clusters[0].profile_and_rate_limit_counts.on_counts_from_peer(
         2, 1, 1, [(COUNT_KIND_RATE_LIMIT, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
     assert paced.run_iteration(paced.process.table_change_ring_eventfd) == ([1_000], wait)

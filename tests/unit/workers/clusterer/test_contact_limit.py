@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from proxy.cluster.store import ExpiryCutoffs
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.cluster.store import RecordExpiryCutoffs
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_location_record
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from tests.support.workers.changed_settings import with_setting
@@ -24,7 +24,7 @@ def record(node: int, ages: list[int]) -> bytes:
         binding.origin_node, binding.modified_at, binding.expires_at = node, now - age, now + 600
         binding.replication_version = (now - age) * 1_000 << 16
         bindings.append(binding)
-    return encode(bindings)
+    return encode_bindings(bindings)
 
 
 @pytest.mark.parametrize("is_swapped", [False, True])
@@ -44,8 +44,8 @@ def test_both_nodes_keep_the_newest_contacts(context, first, second, expected, i
     store = open_replicated_table_store(context, ["location"])
     now = int(time.time())
     for _ in range(2):  # the tombstones keep a repeated record from bringing the surplus back
-        store.merge_peer_record(LOCATION_TABLE_ID, AOR, remote, ExpiryCutoffs(7, now, 0, 0))
-        stored = decode(context.tables.location.read(AOR))
+        store.merge_peer_record(LOCATION_TABLE_ID, AOR, remote, RecordExpiryCutoffs(7, now, 0, 0))
+        stored = decode_bindings(context.tables.location.read(AOR))
         live = sorted(binding.contact for binding in stored if binding.is_live(now))
         assert live == [b"sip:%d@192.0.2.1" % age for age in expected]
     assert store.has_read_all_changes == (len(expected) == len(first + second)), (

@@ -16,7 +16,7 @@ from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 from proxy.shm.pipes import REQUEST_ADMITTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
@@ -35,7 +35,7 @@ class Site:
 
     def __init__(self, number: int, sites: Sites, contents: list[str], pair: list[int]) -> None:
         self.number, self.sites = number, sites
-        self.pipes = RateLimitTable.create(None, 2_000, PipeTiming(), seed=number)
+        self.pipes = RateLimitTable.create(None, 2_000, RateLimitTiming(), seed=number)
         self.profiles = ProfileTable.create(None, 1_000, 4_000, seed=number)
         with TemporaryDirectory() as directory:
             self.dialogs = DialogTable.create(f"{directory}/dialogs", 1_000, seed=number)
@@ -147,7 +147,7 @@ class Sites:
 
     def deliver(self) -> None:
         for site in self.nodes:
-            while site.number not in self.dead and site.counts.apply_peer_counts(
+            while site.number not in self.dead and site.counts.apply_counts_from_peers(
                 self.trio.now, WALL + self.trio.now
             ):
                 pass
@@ -358,12 +358,12 @@ def test_large_update_is_applied_in_batches(monkeypatch):
     sites = Sites(3, pairs=((1, 3),))
     monkeypatch.setattr("workers.clusterer.counts.COUNTS_FROM_PEERS_PER_BATCH", 2)
     counts = [(COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
-    sites.trio.clusters[1].profile_and_rate_limit_counts.on_peer_counts(
+    sites.trio.clusters[1].profile_and_rate_limit_counts.on_counts_from_peer(
         2, 1, 99, counts, sites.trio.now
     )
     one = sites.nodes[0]
     for more, sizes in ((True, [1, 1, 0]), (False, [1, 1, 1])):
-        assert one.counts.apply_peer_counts(sites.trio.now, sites.trio.wall(1)) == more
+        assert one.counts.apply_counts_from_peers(sites.trio.now, sites.trio.wall(1)) == more
         assert [one.size(key) for _, key, _ in counts] == sizes
 
 

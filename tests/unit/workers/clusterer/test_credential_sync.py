@@ -5,7 +5,7 @@ from __future__ import annotations
 import orjson
 import pytest
 
-from proxy.cluster.frames import Frame, encode_frame
+from proxy.cluster.frames import ClusterFrame, encode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.features.auth.user_queries import subscriber_cache_key
 from tests.support.cluster.clusterer import WALL, Clusterer, config  # noqa: F401
@@ -34,7 +34,9 @@ class Node(Clusterer):
             self.sync._register_handlers(cluster)
 
     def receive(self, kind: FrameKind, body: bytes) -> None:
-        self.topology.clusters[1].on_frame(encode_frame(Frame(kind, 1, 2, 7, 5, 1, body)), 0, WALL)
+        self.topology.clusters[1].on_frame(
+            encode_frame(ClusterFrame(kind, 1, 2, 7, 5, 1, body)), 0, WALL
+        )
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from proxy.limits import counters as counter_ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.sip.scanner import hash_call_id
-from workers.clusterer.anycast_relay import AnycastRelay
+from workers.clusterer.anycast_relay import AnycastForwarder
 from workers.runtime.anycast_messages import (
     ANYCAST_BROADCAST_MESSAGE_TYPE,
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
@@ -29,7 +29,7 @@ SENDER = bytes(range(16))
 
 
 class Node:
-    """Fake environment of one node's `AnycastRelay`; its second worker owns the call."""
+    """Fake environment of one node's `AnycastForwarder`; its second worker owns the call."""
 
     def __init__(self, number: int, peer: int) -> None:
         self.first, self.inbox = Inbox.create(None, 4096), Inbox.create(None, 4096)
@@ -55,7 +55,7 @@ class Node:
             outbox=self.wire,
             register_frame_handler=self.handlers.__setitem__,
         )
-        self.messenger = AnycastRelay(context, {1: cluster})
+        self.messenger = AnycastForwarder(context, {1: cluster})
         self.messenger.register_frame_handlers(cluster)
 
     def receive_frames(self, other: Node) -> None:

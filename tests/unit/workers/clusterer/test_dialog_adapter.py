@@ -19,8 +19,7 @@ from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
 from proxy.errors import TableFull
 from proxy.limits import counters as counter_ids
-from proxy.registrar.binding import Binding
-from proxy.registrar.binding import encode as encode_bindings
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.shm import layout
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.changes import TableChangeRing

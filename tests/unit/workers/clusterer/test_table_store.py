@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cluster.store import CHANGES_LOST_SENTINEL, ExpiryCutoffs
+from proxy.cluster.store import CHANGES_LOST_SENTINEL, RecordExpiryCutoffs
 from proxy.errors import LockTimeout, TableFull
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
@@ -22,7 +22,7 @@ A, B = b"<sip:alice@198.51.100.7>", b"<sip:alice@198.51.100.8>"
 C = b"<sip:alice@198.51.100.9>"
 URI_A, URI_B = A[1:-1], B[1:-1]
 ALICE = b"alice@example.com"
-AT_ONCE = ExpiryCutoffs(1, 0, 0, 0)
+AT_ONCE = RecordExpiryCutoffs(1, 0, 0, 0)
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def record(contact: bytes = URI_A, version: int = 5, flags: int = 0, expires: in
         flags,
         expires,
     )
-    return encode([binding])
+    return encode_bindings([binding])
 
 
 # -- between two nodes -----------------------------------------------------------------------------
@@ -335,11 +335,13 @@ def test_change_from_peer_is_not_replicated_again(pair):
 def test_applied_record_sets_gauges_and_expiry(pair):
     node = pair.nodes[1]
     node.store.merge_peer_record(
-        LOCATION_TABLE_ID, ALICE, record(expires=77), ExpiryCutoffs(1, 10, 0, 0)
+        LOCATION_TABLE_ID, ALICE, record(expires=77), RecordExpiryCutoffs(1, 10, 0, 0)
     )
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((1, 1), 77)
     tombstone = record(version=600_000 << 16, flags=TOMBSTONE_FLAG, expires=1)
-    node.store.merge_peer_record(LOCATION_TABLE_ID, ALICE, tombstone, ExpiryCutoffs(1, 10, 0, 0))
+    node.store.merge_peer_record(
+        LOCATION_TABLE_ID, ALICE, tombstone, RecordExpiryCutoffs(1, 10, 0, 0)
+    )
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((0, 0), 1_200)
 
 

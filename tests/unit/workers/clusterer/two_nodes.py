@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.frames import Frame, decode_frame
+from proxy.cluster.frames import ClusterFrame, decode_frame
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.registrar.binding import LocationErrorCounts
@@ -123,7 +123,7 @@ class Pair:
             return
         self.nodes[target].cluster.on_frame(data, self.now, self.wall)
 
-    def release(self) -> list[Frame]:
+    def release(self) -> list[ClusterFrame]:
         """Deliver the frames that were held back, and return them."""
         held, self.held = self.held or [], None
         for target, data in held:

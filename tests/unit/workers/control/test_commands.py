@@ -17,7 +17,7 @@ import pytest
 
 from proxy.limits import counters, measures
 from proxy.limits.algorithms import ALGORITHM_CPU_FEEDBACK
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.shm.history import HistoryEvent
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import WorkerCommand
@@ -42,7 +42,7 @@ from workers.settings.file import load_config
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.system.wakeups import WakerOfChangeRingReaders
+from workers.system.wakeups import ChangeReaderWaker
 from workers.timekeeper.load import SystemLoadSampler
 
 ADD = {"table_name": "location", "aor": "alice@example.com", "contact": "sip:a@192.0.2.1:5070"}
@@ -63,7 +63,7 @@ def command_error(commands: CommandRegistry, name: str, params: Any) -> tuple[in
 def test_ul_add_makes_this_node_the_contact_origin(commands, context):
     commands.call("ul_add", LEFT)
     payload, _ = context.tables.location.read_with_commit_stamp(b"alice@example.com")
-    assert [binding.origin_node for binding in decode(payload)] == [7]
+    assert [binding.origin_node for binding in decode_bindings(payload)] == [7]
 
 
 @pytest.mark.parametrize(
@@ -76,9 +76,9 @@ def test_binding_changed_by_command_gets_current_version(context, name, params):
         update={"cluster": ClusterSettings.model_validate(pair)}
     )
     began_ms, phone = wall_ms(), Binding(ADD["contact"].encode())
-    context.tables.location.commit(b"alice@example.com", 0, encode([phone]), 2**31, 1)
+    context.tables.location.commit(b"alice@example.com", 0, encode_bindings([phone]), 2**31, 1)
     CommandRegistry(context).call(name, params)
-    stored = decode(context.tables.location.read(b"alice@example.com"))
+    stored = decode_bindings(context.tables.location.read(b"alice@example.com"))
     assert max(version_timestamp_ms(binding.replication_version) for binding in stored) >= began_ms
     is_current = [
         HistoryEvent.decode(data).at_ms >= began_ms
@@ -362,7 +362,7 @@ def test_after_a_reload_commands_know_the_new_domains(context):
 
 def test_command_wakes_change_ring_readers(context):
     reader, changes = os.eventfd(0, os.EFD_NONBLOCK), context.tables.change_ring
-    context.waker_for_table_change_readers = WakerOfChangeRingReaders(changes, [reader])
+    context.waker_for_table_change_readers = ChangeReaderWaker(changes, [reader])
     assert changes.request_reader_wakeup(0, changes.head_position)
     handle_line(
         JsonRpcServer(context), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT})

@@ -9,10 +9,15 @@ import pytest
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.dialog import layout
-from proxy.dialog.bridge import CallEndpoint, TransferState, mark_party_as_departed, read_bridge
+from proxy.dialog.bridge import (
+    CallPartyReference,
+    TransferState,
+    mark_party_as_departed,
+    read_bridge,
+)
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_key, packed_dialog_count_increment
+from proxy.dialog.record import dialog_counter_increment, dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.topology_hiding import FLAG_B2BUA
 from proxy.limits.counters import CREATED_DIALOGS
@@ -76,7 +81,7 @@ class DialogCommands:
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
         record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
         assert self.table.commit(
-            record.key, 0, encode_dialog_record(record), 2**31, packed_dialog_count_increment(state)
+            record.key, 0, encode_dialog_record(record), 2**31, dialog_counter_increment(state)
         )
 
     def call(self, name: str, **params: object) -> object:
@@ -121,7 +126,7 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(control):
     ]
 
 
-def joined(record: DialogRecord, endpoint: CallEndpoint, peer: CallEndpoint) -> bool:
+def joined(record: DialogRecord, endpoint: CallPartyReference, peer: CallPartyReference) -> bool:
     mark_party_as_departed(record, endpoint, peer)
     return True
 
@@ -131,7 +136,7 @@ def bridge(control: DialogCommands, *names: bytes, as_caller: bool = False) -> l
     tracker = create_dialog_tracker(control.context, HybridClock(7))
     assert tracker is not None
     calls = [tracker.get_dialog(control.record(name).key) for name in names]
-    ends = [CallEndpoint(call.key, call.did, b"bob", as_caller) for call in calls]
+    ends = [CallPartyReference(call.key, call.did, b"bob", as_caller) for call in calls]
     for call, endpoint, peer in zip(calls, ends, reversed(ends), strict=True):
         assert call.edit_record(partial(joined, endpoint=endpoint, peer=peer))
     return calls

@@ -22,7 +22,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.record import packed_dialog_count_increment
+from proxy.dialog.record import dialog_counter_increment
 from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
@@ -522,7 +522,7 @@ def test_metrics_include_peer_calls_and_omit_unknown_values(full_node, monkeypat
     table = full_node.tables.dialog_profiles
     for number, value in enumerate((b"a", b"a", b"b")):
         assert table.add_dialog_within_limit(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
-    assert table.store_peer_count(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
+    assert table.store_count_from_peer(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
     (
         full_node.config_reload_state.set_active_revision(3, 7),
         full_node.config_reload_state.set_active_revision(0, 6),
@@ -590,7 +590,7 @@ def test_derived_statistics_are_read_from_tables(full_node):
     for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
         call = DialogRecord(key=b"call%d\0a" % number, state=state)
         assert tables.dialogs.commit(
-            call.key, 0, encode_dialog_record(call), 2**31, packed_dialog_count_increment(state)
+            call.key, 0, encode_dialog_record(call), 2**31, dialog_counter_increment(state)
         )
     nodes = [{"link_state": state} for state in ("Up", "Up", "Probe")]
     status_page = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}

@@ -33,7 +33,7 @@ from proxy.constants import TCP, TLS
 from proxy.dialog.bridge import ParkingState
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
-from proxy.dialog.record import dialog_key, packed_dialog_count_increment
+from proxy.dialog.record import dialog_counter_increment, dialog_key
 from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION
 from proxy.dialog.states import DialogState
 from proxy.features.auth import subscriber
@@ -266,7 +266,7 @@ def make_calls(context: ChildProcessContext) -> None:
             record.transferred_by = b"bob@example.com"
             record.parking_state = ParkingState(b"bob", slot_by_user[name], 60, NOW + 30).encode()
         assert context.tables.dialogs.commit(
-            record.key, 0, encode_dialog_record(record), 2**31, packed_dialog_count_increment(state)
+            record.key, 0, encode_dialog_record(record), 2**31, dialog_counter_increment(state)
         )
 
 
@@ -717,7 +717,7 @@ def test_command_results_match_transcript(
         monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
         if title in {"gateways", "calls in profiles"}:  # counts reported by a departed node
             for group in (b"caller\0x", b"gateway\0north"):
-                assert context.tables.dialog_profiles.store_peer_count(
+                assert context.tables.dialog_profiles.store_count_from_peer(
                     group, 2, 1, 50, NOW - 1, NOW - 9
                 )
         if "not synchronised" in title:

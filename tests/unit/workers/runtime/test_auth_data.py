@@ -12,7 +12,7 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.core.pending import TIMED_OUT, PendingResult
+from proxy.core.pending import TIMED_OUT, AsyncOperation
 from proxy.core.registry import FeatureRegistry
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
@@ -124,7 +124,7 @@ def test_next_query_discards_timed_out_queries(context, tmp_path_factory):
     context.eventfds_of_change_readers = [-1] * 9  # no reader needs a wakeup
     client = StorageClient(context, world.worker)
     for seconds in (0, LATE_QUERY_RESULT_WAIT_S + 1, 0):
-        client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], PendingResult())
+        client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], AsyncOperation())
         world.wait(seconds)
     assert list(client.in_flight_queries) == [3]
 
@@ -207,7 +207,7 @@ class ListLoadingWorker:
             context, context.tables.access_control_tables, self.world.worker, self.query
         )
 
-    def query(self, kind: int, _fields: object, pending: PendingResult) -> None:
+    def query(self, kind: int, _fields: object, pending: AsyncOperation) -> None:
         self.query_kinds.append(kind)
         rows = [[b"new.example", None, b"0"]] if kind == QueryKind.DOMAINS else []
         status = self.status.get(QueryKind(kind), QueryStatus.FAILED)
@@ -390,7 +390,7 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     auth = SimpleNamespace(uses_policy_passwords=False, set_available_ha1_hashes=offered.append)
     rows = [[b"1", b"0"], [b"False", b"True"]]  # booleans as SQLite and PostgreSQL return them
 
-    def finish_query(_kind: int, _fields: object, pending: PendingResult) -> None:
+    def finish_query(_kind: int, _fields: object, pending: AsyncOperation) -> None:
         pending.finish(SimpleNamespace(status=QueryStatus.ANSWERED, rows=[rows.pop(0)]))
 
     lists = DatabaseTableCacheLoader(
@@ -402,7 +402,7 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     # FAILED: the table does not exist
     for status in (QueryStatus.UNAVAILABLE, None, QueryStatus.FAILED):
         pending, lists.next_digest_algorithm_query_at, lists.are_digest_algorithms_known = (
-            PendingResult(),
+            AsyncOperation(),
             305.0,
             False,
         )

@@ -21,7 +21,7 @@ from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.inbox import Inbox
 from workers.runtime.child import (
     ChildProcessContext,
-    ChildSpec,
+    ChildProcessSpec,
     ConfigReloadApplier,
     ExitCode,
     ReloadCommitCallback,
@@ -35,7 +35,7 @@ from workers.runtime.revision import (
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.restarts import (
-    ExpectedExit,
+    NoRestartDecision,
     RestartChildDecision,
     decide_restart,
     record_child_failure,
@@ -45,12 +45,14 @@ from workers.supervisor.signals import (
     OPERATOR_COMMAND_SIGNALS,
     SupervisorPoller,
 )
-from workers.supervisor.slots import ChildSlot, ProcessExit
+from workers.supervisor.slots import ChildProcessSlot, ProcessExit
 from workers.system.clocks import monotonic_ms
 
 
-def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> ChildSlot:
-    child_slot = ChildSlot(ChildSpec("udp worker", lambda context: 0), 0, 3, was_ever_ready=ever_up)
+def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> ChildProcessSlot:
+    child_slot = ChildProcessSlot(
+        ChildProcessSpec("udp worker", lambda context: 0), 0, 3, was_ever_ready=ever_up
+    )
     child_slot.ready_at, child_slot.sigabrt_sent_at = 1.0 if up else None, 2.0 if hung else None
     return child_slot
 
@@ -65,13 +67,13 @@ KILLED, TERMINATED, SEGV = (
 RESTART_DELAYS = [0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30.0, 30.0]
 
 
-def decisions(exit: ProcessExit, where: ChildSlot, times: list[float]) -> list[float | str]:
+def decisions(exit: ProcessExit, where: ChildProcessSlot, times: list[float]) -> list[float | str]:
     """Return the restart delay in seconds, or the reason to give up, for an exit at each time."""
     results: list[float | str] = []
     for now in times:
         decision = decide_restart(exit, where, False, now)
         record_child_failure(exit, where, now)
-        assert not isinstance(decision, ExpectedExit)
+        assert not isinstance(decision, NoRestartDecision)
         results.append(
             decision.delay_s if isinstance(decision, RestartChildDecision) else decision.reason
         )
@@ -113,7 +115,7 @@ def decisions(exit: ProcessExit, where: ChildSlot, times: list[float]) -> list[f
 )
 def test_repeated_exits_increase_restart_delay(exit, where, every_s, done):
     assert decisions(exit, where, [n * every_s for n in range(len(done))]) == done
-    assert decide_restart(exit, where, True, 0.0) == ExpectedExit()
+    assert decide_restart(exit, where, True, 0.0) == NoRestartDecision()
 
 
 @pytest.mark.parametrize(("pause", "wait"), [(39, 12.8), (41, 0.2)])
@@ -142,10 +144,13 @@ def test_exit_descriptions():
 
 
 def test_titles_count_from_one():
-    spec = ChildSpec("udp worker", lambda context: 0, reads_sip_udp_sockets=True)
+    spec = ChildProcessSpec("udp worker", lambda context: 0, reads_sip_udp_sockets=True)
     assert [spec.process_title(index) for index in range(2)] == ["udp worker 1", "udp worker 2"]
-    assert ChildSpec("streams", lambda context: 0, process_count=2).process_title(1) == "streams 2"
-    assert ChildSpec("control", lambda context: 0).process_title(0) == "control"
+    assert (
+        ChildProcessSpec("streams", lambda context: 0, process_count=2).process_title(1)
+        == "streams 2"
+    )
+    assert ChildProcessSpec("control", lambda context: 0).process_title(0) == "control"
 
 
 # -- Supervisor resources: readiness reports ------------------------------------------------------
@@ -242,10 +247,10 @@ def test_child_maps_errors_to_exit_status(error, at_start, later, logged, contex
     def fail(context: ChildProcessContext) -> int:
         raise error
 
-    assert run_child_entry_point(context, ChildSpec("x", lambda context: 0)) == 0
-    assert run_child_entry_point(context, ChildSpec("x", fail)) == at_start
+    assert run_child_entry_point(context, ChildProcessSpec("x", lambda context: 0)) == 0
+    assert run_child_entry_point(context, ChildProcessSpec("x", fail)) == at_start
     context.heartbeat()
-    assert run_child_entry_point(context, ChildSpec("x", fail)) == later
+    assert run_child_entry_point(context, ChildProcessSpec("x", fail)) == later
     for line, expected in zip(lines, logged * (3 - len(logged)), strict=True):
         assert f"]: {expected}" in line
 
@@ -344,7 +349,7 @@ def test_long_traceback_is_logged_from_its_end(context, lines):
             return fail(context, depth - 1)
         return fail(context, depth - 1) if depth else int("the last line")
 
-    assert run_child_entry_point(context, ChildSpec("x", fail)) == ExitCode.BOOT_FAILED
+    assert run_child_entry_point(context, ChildProcessSpec("x", fail)) == ExitCode.BOOT_FAILED
     assert "in run_target" not in lines[-1]
 
 
@@ -353,7 +358,10 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
     monkeypatch.syspath_prepend(tmp_path)
     # it would freeze all objects that the tests have created
     monkeypatch.setattr(gc, "freeze", int)
-    assert (ChildSpec("x", "some_process").load_entry_point()(None), gc.isenabled()) == (7, True)
+    assert (ChildProcessSpec("x", "some_process").load_entry_point()(None), gc.isenabled()) == (
+        7,
+        True,
+    )
     del sys.modules["some_process"]
 
 

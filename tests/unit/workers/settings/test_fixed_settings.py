@@ -16,7 +16,7 @@ from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP
 from proxy.limits.feedback import PidGains
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
-from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipe_layout import RateLimitTiming
 from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.sip.digest_algorithms import MD5, SHA_256, SHA_512_256
 from proxy.streams.admission import ConnectionAdmission
@@ -136,7 +136,7 @@ def config(config: Config) -> Config:
 
 
 def test_ratelimit_settings_reach_pipes_table(config, context):
-    timing = PipeTiming(
+    timing = RateLimitTiming(
         counting_interval_ms=7_000,
         window_size_ms=4_000,
         time_slot_length_ms=500,

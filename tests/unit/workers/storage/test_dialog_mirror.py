@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
-from proxy.dialog.record import dialog_key, packed_dialog_count_increment
+from proxy.dialog.record import dialog_counter_increment, dialog_key
 from proxy.dialog.rows import dialog_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
@@ -98,7 +98,7 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     assert (mirror.reconcile_with_database(), table.count, table.statistics_total) == (
         2,
         2,
-        2 * packed_dialog_count_increment(UP),
+        2 * dialog_counter_increment(UP),
     )
     assert table.expires_at(remote.key) == now + 600
     assert mirror.profile_table.counts_by_prefix(b"", now) == [(b"all\0", 2, 0)]

@@ -17,13 +17,13 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import DBAPIError
 
 from proxy.limits import counters as counter_ids
-from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.row_differences import NO_KNOWN_ROWS
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.tombstones import make_binding_tombstone, make_list_with_wildcard_binding
+from proxy.registrar.tombstones import make_binding_tombstone, make_wildcard_binding_list
 from proxy.storage.rejected_writes import aor_change_hash
 from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import NOW, empty_database, execute, phone, rescan
@@ -106,7 +106,7 @@ def changed_at(second: int, binding: Binding) -> Binding:
 
 def stored(context: ChildProcessContext) -> list[Binding]:
     payload = context.tables.location.read_with_commit_stamp(AOR)[0]
-    return [] if payload is None else decode(payload)
+    return [] if payload is None else decode_bindings(payload)
 
 
 def test_tombstone_deletes_row_and_is_not_stored_as_one(mirror, editor):
@@ -153,7 +153,7 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
         assert [loaded.origin_node for loaded in stored(context)] == [7, 7]
         for loaded in stored(context):
             assert 0 < loaded.replication_version <= int(time.time() + 1) * 1_000 << 16
-            assert encode([loaded])
+            assert encode_bindings([loaded])
 
 
 # -- Commits with unknown outcome, and late commits -----------------------------------------------
@@ -242,7 +242,9 @@ def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, 
     live, tombstone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
     live.replication_version = tombstone.replication_version = record_version_for_time(NOW - 9)
     mirror.record_version_at_last_shutdown = record_version_for_time(NOW)
-    assert mirror.compute_row_changes(AOR, encode([live])) is None, "it expires at the same moment"
+    assert mirror.compute_row_changes(AOR, encode_bindings([live])) is None, (
+        "it expires at the same moment"
+    )
     commit_bindings(
         context.tables.location, AOR, 0, [live, tombstone, changed_at(0, phone(b"sip:since@h"))]
     )
@@ -583,7 +585,7 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
     )
     assert all(
         binding.flags & TOMBSTONE_FLAG
-        for binding in decode(other.table.read_with_commit_stamp(bob)[0])
+        for binding in decode_bindings(other.table.read_with_commit_stamp(bob)[0])
     )
 
 
@@ -599,7 +601,7 @@ def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
     other, key, (tombstone,) = (
         make_mirror(),
         user + b"@example.com",
-        make_list_with_wildcard_binding(),
+        make_wildcard_binding_list(),
     )
     other.reconcile_with_database()
     put(mirror, changed_at(0, phone(b"sip:bob@h")), key=b"bob@example.com")

@@ -18,7 +18,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.sql.expression import Executable
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.core.pending import TIMED_OUT, PendingResult
+from proxy.core.pending import TIMED_OUT, AsyncOperation
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_PENDING
 from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
@@ -337,7 +337,7 @@ def world(context: ChildProcessContext, tmp_path: Path) -> Iterator[World]:
 
 def test_query_that_never_fits_into_the_queue_is_counted_as_lost(context, world):
     fill(context.tables.storage_query_inbox)
-    StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], PendingResult(), 0.5)
+    StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], AsyncOperation(), 0.5)
     world.wait(1)
     assert context.tables.process_table.counter_total(IPC_MESSAGES_LOST_TO_FULL_INBOX) == 1
 
@@ -347,7 +347,7 @@ def test_query_is_retried_when_queue_is_full(context, world):
     fill(ring)
     context.index = 3
     client = StorageClient(context, world.worker)
-    first, second = PendingResult(), PendingResult()
+    first, second = AsyncOperation(), AsyncOperation()
     client.query(QueryKind.DOMAINS, [], first)
     world.wait(0.5)
     assert not first.is_done
@@ -372,8 +372,8 @@ def test_query_is_retried_when_queue_is_full(context, world):
     assert ring.is_empty, "a query that has timed out is not retried"
 
 
-class RecordingPending(PendingResult):
-    """`PendingResult` that records every result it is finished with."""
+class RecordingPending(AsyncOperation):
+    """`AsyncOperation` that records every result it is finished with."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -397,17 +397,17 @@ def test_late_result_is_delivered_but_query_eventually_discarded(context, world,
     assert late.results == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
     assert list(client.in_flight_queries) == [2]
     world.wait(LATE_QUERY_RESULT_WAIT_S)
-    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], PendingResult())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], AsyncOperation())
     world.wait(1.2)
     monkeypatch.setattr(storage_client, "MAX_IN_FLIGHT_QUERIES", 1)
-    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], PendingResult())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], AsyncOperation())
     assert list(client.in_flight_queries) == [3, 4], "the next query evicts the oldest"
-    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], PendingResult())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], AsyncOperation())
     assert list(client.in_flight_queries) == [4, 5]
     while world.worker.pending_policy_operations.try_add_with_timeout(
-        PendingResult(), 60.0, world.worker.now
+        AsyncOperation(), 60.0, world.worker.now
     ):
-        refused = PendingResult()
+        refused = AsyncOperation()
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
     assert (refused.result, list(client.in_flight_queries)) == (TIMED_OUT, [4, 5])
 
@@ -422,7 +422,7 @@ def test_query_with_longer_timeout_is_answered_later(context, world):
     client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], normal)
     assert list(client.in_flight_queries) == [0xFFFF_FFFF, 0]
     world.wait(LATE_QUERY_RESULT_WAIT_S + 1)
-    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], PendingResult())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], AsyncOperation())
     assert (patient.results, normal.results) == ([], [TIMED_OUT])
     client.on_result_part(
         encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
@@ -435,7 +435,7 @@ def test_query_with_longer_timeout_is_answered_later(context, world):
 
 
 def test_no_wait_when_no_database_is_configured(context, world):
-    context.config, pending = Config(), PendingResult()
+    context.config, pending = Config(), AsyncOperation()
     context.stop_fd = context.supervisor_liveness_fd = context.wakeup_fd
     wait_for_storage_ready(context, 3_600.0)
     StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], pending)
@@ -444,8 +444,8 @@ def test_no_wait_when_no_database_is_configured(context, world):
 
 def test_result_for_crashed_worker_is_ignored_by_replacement(context, world):
     before = StorageClient(context, world.worker, 4_711 << 16)
-    before.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], PendingResult())
-    successor, pending = StorageClient(context, world.worker, 4_712 << 16), PendingResult()
+    before.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], AsyncOperation())
+    successor, pending = StorageClient(context, world.worker, 4_712 << 16), AsyncOperation()
     successor.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], pending)
     for number, row in ((before.last_query_id, b"alice"), (successor.last_query_id, b"bob")):
         successor.on_result_part(

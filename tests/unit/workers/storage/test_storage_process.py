@@ -32,7 +32,7 @@ from proxy.features.auth.user_queries import subscriber_cache_key
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
 from proxy.limits import counters as counter_ids
 from proxy.limits.bounds import MAX_SQL_RESULT_BYTES, MAX_SQL_ROWS
-from proxy.registrar.binding import decode
+from proxy.registrar.binding import decode_bindings
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.row_differences import binding_contact_ids
 from proxy.registrar.rows import LocationRow
@@ -958,13 +958,13 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
         assert status == b"200"
     for port, (user, domain) in enumerate(users, 5071):
         ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, f"{user}@{domain}".encode())
-        assert [binding.contact for binding in decode(record)] == [
+        assert [binding.contact for binding in decode_bindings(record)] == [
             f"sip:{user}@127.0.0.1:{port}".encode()
         ]
     by_opensips = "kv_store = NULL, attr = 'x' WHERE domain = 'example.com'"
     storage.execute(f"UPDATE location SET {by_opensips}")
     ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, b"alice@example.com")
-    (remote,) = decode(record)
+    (remote,) = decode_bindings(record)
     assert remote.replication_version == record_version_for_time(remote.modified_at) > 0, (
         "the version follows last_modified, so that the newer contact is called"
     )
@@ -1110,7 +1110,9 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
         ((status, *_),) = storage.query(QueryKind.REGISTER, register, source, b"127.0.0.1:5060")
         assert status == b"200"
     ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, b"alice@example.com")
-    as_in_other_modes = {*binding_contact_ids(b"alice@example.com", decode(record), rows == 2)}
+    as_in_other_modes = {
+        *binding_contact_ids(b"alice@example.com", decode_bindings(record), rows == 2)
+    }
     assert (storage.users(column="contact_id"), len(as_in_other_modes)) == (as_in_other_modes, rows)
     storage.play(11)
     assert storage.users() == {"alice"}

@@ -13,14 +13,14 @@ from typing import Any, Final
 from proxy.shm.shards import ShardTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
-from workers.runtime.child import ChildSpec, ExitCode
+from workers.runtime.child import ChildProcessSpec, ExitCode
 from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
 from workers.supervisor.generations import create_initial_slots
 from workers.supervisor.process import Supervisor, SupervisorStage
-from workers.supervisor.slots import ChildSlot, ProcessExit
+from workers.supervisor.slots import ChildProcessSlot, ProcessExit
 from workers.supervisor.sockets import SocketError
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import LiveUpgradeHistory
@@ -195,8 +195,8 @@ class World:
         self.machine = Machine()
         self.property = FakeResources(self.machine, drain_s)
         specs = [
-            ChildSpec("control", lambda child: 0, shutdown_grace_s=3.0, upgrade_grace_s=1.0),
-            ChildSpec(
+            ChildProcessSpec("control", lambda child: 0, shutdown_grace_s=3.0, upgrade_grace_s=1.0),
+            ChildProcessSpec(
                 "worker",
                 lambda child: 0,
                 process_count=2,
@@ -299,7 +299,7 @@ class System:
                     self.machine.end(pid, ExitCode.OK)
         self.assert_sockets_are_read()
 
-    def should_act(self, slot: ChildSlot) -> bool:
+    def should_act(self, slot: ChildProcessSlot) -> bool:
         """Return True if the child in `slot` should act in this step."""
         return True
 
@@ -308,7 +308,7 @@ class System:
             self.property.config_reload_state.store_revision(self.verdict)
         self.machine.end(pid, ExitCode.OK if self.verdict else ExitCode.CONFIG_ERROR)
 
-    def work(self, slot: ChildSlot) -> None:
+    def work(self, slot: ChildProcessSlot) -> None:
         if slot.generation in self.failing:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return

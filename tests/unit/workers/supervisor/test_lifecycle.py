@@ -32,8 +32,8 @@ from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade
 from workers.supervisor.process import SupervisorStage
-from workers.supervisor.slots import ChildProcesses, ChildSlot
-from workers.supervisor.upgrade_state import ProgramCommand
+from workers.supervisor.slots import ChildProcesses, ChildProcessSlot
+from workers.supervisor.upgrade_state import ServerCommandLine
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
 RECORDING_FILE = Path(__file__).parent / "lifecycle.txt"
@@ -218,7 +218,7 @@ class RecordedSupervisor(System):
                 self.machine.end(slot.pid, ExitCode.OK)
         super().step_children()
 
-    def should_act(self, slot: ChildSlot) -> bool:
+    def should_act(self, slot: ChildProcessSlot) -> bool:
         """Return True if the child in `slot` should act in this step."""
         if slot.generation in self.busy:
             self.property.rows.heartbeats[slot.row] += 1
@@ -326,7 +326,7 @@ class RecordedSupervisor(System):
         self.is_gone = True
 
     def become(
-        self, program: ProgramCommand, state: list[str], environment: dict[str, str]
+        self, program: ServerCommandLine, state: list[str], environment: dict[str, str]
     ) -> NoReturn:
         assert environment is self.property.systemd_notifier.environment
         assert (program, state[0]) == (self.trial_arguments[0], self.trial_arguments[1][0])
@@ -345,7 +345,7 @@ class RecordedSupervisor(System):
             for child_slot in self.slots
             if child_slot.role != missing_role
         ]
-        command = ProgramCommand(
+        command = ServerCommandLine(
             executable="the one before", arguments=(), path="", version=version
         )
         before = SimpleNamespace(command=command, config_reload_state_fd=os.dup(0))

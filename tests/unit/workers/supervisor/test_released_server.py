@@ -15,7 +15,7 @@ import pytest
 
 from proxy.limits import counters, measures
 from tests.support.workers.released_state import RECORDED, ReleasedServer
-from workers.runtime.child import ChildSpec
+from workers.runtime.child import ChildProcessSpec
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.supervisor.resources import SupervisorResources
@@ -38,7 +38,7 @@ from workers.tables.inherited import inherit_tables
 pytestmark = pytest.mark.compiled
 
 
-def child_specs(config: Config) -> list[ChildSpec]:
+def child_specs(config: Config) -> list[ChildProcessSpec]:
     from workers.cli import roles  # which needs the compiled modules
 
     return roles.build_child_specs(config)
@@ -52,7 +52,7 @@ def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Released
 
 
 def take_over(
-    running: ReleasedServer, config: Config, specs: list[ChildSpec]
+    running: ReleasedServer, config: Config, specs: list[ChildProcessSpec]
 ) -> tuple[SupervisorResources, ChildProcesses]:
     new = running.directory / "new"
     new.mkdir()
@@ -124,7 +124,7 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     monkeypatch.setattr(
         measures, "SHM_COLUMNS_FOR_ALL_METRICS", measures.SHM_COLUMNS_FOR_ALL_METRICS + 5
     )
-    specs = [ChildSpec("further", lambda child: 0), *child_specs(config)]
+    specs = [ChildProcessSpec("further", lambda child: 0), *child_specs(config)]
     resources, family = take_over(running, config, specs)
     assert (
         resources.tables.process_table.counter_count_in_all_files

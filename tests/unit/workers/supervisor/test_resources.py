@@ -20,7 +20,7 @@ from proxy.shm.shards import SHARD_COUNT
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.scanner import datagram_call_id_hash
 from tests.support.workers.sockets import is_open, message_with
-from workers.runtime.child import ChildSpec
+from workers.runtime.child import ChildProcessSpec
 from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME
 from workers.settings.node import ListenSettings
 from workers.settings.policy_script import compile_script
@@ -44,8 +44,8 @@ from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 from workers.tables.runtime_dir import RuntimeDirInUse
 
 SPECS = [
-    ChildSpec("streams", int),
-    ChildSpec("udp worker", int, process_count=3, reads_sip_udp_sockets=True),
+    ChildProcessSpec("streams", int),
+    ChildProcessSpec("udp worker", int, process_count=3, reads_sip_udp_sockets=True),
 ]
 
 

@@ -24,19 +24,19 @@ from proxy.limits.overload import (
     REQUEST_KIND_REGISTER_REFRESH,
     LoadShedder,
     OverloadRules,
-    shedding_hash,
+    load_shedding_hash,
 )
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import datagram_call_id_hash
 from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.sockets import free_port, message_with
-from workers.runtime.child import ChildSpec
+from workers.runtime.child import ChildProcessSpec
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import steering
 from workers.supervisor.resources import SupervisorResources, _listener_numbers_by_old_worker
-from workers.supervisor.slots import ChildSlot, WorkerGeneration, WorkerGenerationState
+from workers.supervisor.slots import ChildProcessSlot, WorkerGeneration, WorkerGenerationState
 from workers.supervisor.sockets import (
     ReuseportSocketGroup,
     SocketError,
@@ -129,10 +129,10 @@ def test_narrowing_group_keeps_bound_sockets(group):
     os.close(duplicate)
 
 
-def worker_of(generation: int, number: int) -> ChildSlot:
+def worker_of(generation: int, number: int) -> ChildProcessSlot:
     """Return a worker slot whose position differs from its number."""
-    spec = ChildSpec("udp worker", int)
-    return ChildSlot(
+    spec = ChildProcessSpec("udp worker", int)
+    return ChildProcessSlot(
         spec, 2 * generation + number, 0, generation=generation, position_in_generation=number
     )
 
@@ -460,7 +460,7 @@ def test_filter_drops_same_requests_as_shedder(sock):
     sent = [request(b"REGISTER", number, 256 + number % 200) for number in range(400)]
     attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, HALF))
     results = received_datagrams(sock, sent)
-    assert results == [data for data in sent if shedding_hash(data, SALT) >> 16 >= HALF]
+    assert results == [data for data in sent if load_shedding_hash(data, SALT) >> 16 >= HALF]
     assert 100 < len(results) < 300
     attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, 65_536))
     assert received_datagrams(sock, sent) == []
@@ -549,7 +549,7 @@ def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
         * shedder.silent_drop_fraction
     )
     assert received_datagrams(sock, sent) == [
-        data for data in sent if shedding_hash(data, SALT) >> 16 >= below
+        data for data in sent if load_shedding_hash(data, SALT) >> 16 >= below
     ]
     counting.dropped += 50
     early.update_filters(100.3)
@@ -586,7 +586,7 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
         for counting in reading:
             counting.dropped += 3
     assert received_datagrams(sock, sent) == [
-        data for data in sent if shedding_hash(data, SALT) >> 16 >= 32_768
+        data for data in sent if load_shedding_hash(data, SALT) >> 16 >= 32_768
     ]
     reading.clear()  # other workers read them now
     early.update_filters(3.0)

@@ -11,7 +11,7 @@ import pytest
 
 from proxy.limits.counters import LOG_LINES_DROPPED
 from tests.unit.workers.supervisor.simulated_system import System, World
-from workers.runtime.child import ChildSpec, ExitCode
+from workers.runtime.child import ChildProcessSpec, ExitCode
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW as FIRST_ROW
 from workers.supervisor import signals
 from workers.supervisor.generations import create_initial_slots
@@ -45,9 +45,9 @@ def test_supervisor_heartbeat_is_in_milliseconds(world):
 
 def test_awaited_children_are_forked_before_workers_and_others_after(world):
     specs = [
-        ChildSpec("streams", int, process_count=2),
-        ChildSpec("worker", int, reads_sip_udp_sockets=True),
-        ChildSpec("storage", int, starts_before_workers=True),
+        ChildProcessSpec("streams", int, process_count=2),
+        ChildProcessSpec("worker", int, reads_sip_udp_sockets=True),
+        ChildProcessSpec("storage", int, starts_before_workers=True),
     ]
     children = create_initial_slots(specs, ())
     world.supervisor = Supervisor(children, world.property, world.machine)

@@ -14,7 +14,7 @@ import pytest
 
 from proxy.errors import SipherdError
 from proxy.limits import counters
-from workers.runtime.child import ChildSpec
+from workers.runtime.child import ChildProcessSpec
 from workers.runtime.log_levels import create_memfd
 from workers.runtime.revision import ConfigRevision
 from workers.settings.reloadable import restart_only_settings, restart_required_errors
@@ -28,17 +28,17 @@ from workers.supervisor.upgrade_restore import adopt_inherited_children, build_r
 from workers.supervisor.upgrade_state import (
     LiveUpgradeHistory,
     PreviousServerVersion,
-    ProgramCommand,
     SavedChild,
     SavedWorkerGeneration,
+    ServerCommandLine,
     UpgradeState,
 )
 from workers.system import priority
 from workers.system.version import VERSION
 
 
-def command(version: str = "1") -> ProgramCommand:
-    return ProgramCommand(
+def command(version: str = "1") -> ServerCommandLine:
+    return ServerCommandLine(
         executable="/opt/a/bin/python", arguments=("-m", "x"), path="", version=version
     )
 
@@ -222,7 +222,7 @@ def test_pinned_program_resolves_symlinks_as_of_start(tmp_path):
     link = tmp_path / "current"
     link.symlink_to("1")
     script = str(link / "bin" / "sipherd")
-    program = ProgramCommand(
+    program = ServerCommandLine(
         executable=str(link / "bin" / "python"),
         arguments=(script, "run"),
         path=str(link),
@@ -248,8 +248,8 @@ def test_executable_script_is_run_without_explicit_interpreter(mode, python, tmp
     monkeypatch.setattr(sys, "argv", sys.orig_argv[1:])
     monkeypatch.setenv("PYTHONPATH", f":{tmp_path}")
     running, pinned = (
-        ProgramCommand.from_current_process(),
-        ProgramCommand.from_current_process().with_symlinks_resolved(),
+        ServerCommandLine.from_current_process(),
+        ServerCommandLine.from_current_process().with_symlinks_resolved(),
     )
     assert (str(running), running.path) == (f"{python}{link} run", f":{tmp_path}")
     assert running.version == VERSION
@@ -263,7 +263,7 @@ def test_next_program_starts_at_normal_priority():
     if not pid:
         try:
             os.dup2(write, 1)
-            program = ProgramCommand(
+            program = ServerCommandLine(
                 executable="/bin/sh", arguments=("-c", "nice"), path="", version="2"
             )
             upgrade_state.exec_with_state(program, build_state(nice=nice), {})
@@ -400,10 +400,10 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         saved_child(16, role="udp worker", generation=1),
     )
     specs = [
-        ChildSpec("control", int),
-        ChildSpec("tracer", int, process_count=2),
-        ChildSpec("udp worker", int, reads_sip_udp_sockets=True),
-        ChildSpec("storage", int),
+        ChildProcessSpec("control", int),
+        ChildProcessSpec("tracer", int, process_count=2),
+        ChildProcessSpec("udp worker", int, reads_sip_udp_sockets=True),
+        ChildProcessSpec("storage", int),
     ]
     family = adopt_inherited_children(build_state(children=inherited), specs)
     assert [(slot.role, slot.index, slot.row, slot.pid) for slot in family.slots] == [

@@ -15,8 +15,8 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.system.wakeups import (
+    ChangeReaderWaker,
     EventfdWakeupListener,
-    WakerOfChangeRingReaders,
     signal_eventfd,
     wake_inbox_owners,
 )
@@ -49,7 +49,7 @@ def test_signalling_saturated_eventfd_is_harmless():
 def test_change_in_any_table_wakes_sleeping_readers():
     ring = TableChangeRing.create(None, 64)
     eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(3)]
-    readers = WakerOfChangeRingReaders(ring, eventfds)
+    readers = ChangeReaderWaker(ring, eventfds)
     assert ring.request_reader_wakeup(1, ring.head_position)
     assert ring.request_reader_wakeup(2, ring.head_position)
     readers.wake()

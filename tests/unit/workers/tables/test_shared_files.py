@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from loadtests.machine.ports import free_port
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from workers.settings.sections import Config
 from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.inherited import inherit_tables, mapped_files
@@ -60,7 +60,9 @@ def test_capacity_change_outcome_is_logged(config, log, lines):
     for capacity in (300, 100, 400):
         tables = open_shared_tables(with_all(config, location={"capacity": capacity}), log)
         for number in range(tables.location.count, 101):
-            tables.location.commit(b"%d" % number, 0, encode([Binding(b"sip:a@b")]), 2**31, 1)
+            tables.location.commit(
+                b"%d" % number, 0, encode_bindings([Binding(b"sip:a@b")]), 2**31, 1
+            )
         tables.close(clean=True)
     not_resized, resized = (
         line for line in lines if "table not resized" in line or "table resized" in line

@@ -16,11 +16,11 @@ import pytest
 from loadtests.machine.ports import free_port
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode_dialog_record as encode_dialog
-from proxy.dialog.record import packed_dialog_count_increment
+from proxy.dialog.record import dialog_counter_increment
 from proxy.dialog.states import DialogState
 from proxy.errors import ShmError, ShmUnavailable
 from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
-from proxy.registrar.binding import Binding, encode
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import table_ids
 from proxy.shm.change_reader import ChangeReader
@@ -56,7 +56,7 @@ from workers.tables.streams import SharedStreamTransportResources
 
 
 def record(contact: bytes) -> bytes:
-    return encode([Binding(contact), Binding(contact + b"2")])
+    return encode_bindings([Binding(contact), Binding(contact + b"2")])
 
 
 def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_path):
@@ -161,7 +161,7 @@ def test_dialog_gauges_are_preserved_by_resize(config, log):
                 key=b"%d\0a" % number, node=7, dialog_id_serial_number=number, state=state
             )
             tables.dialogs.commit(
-                call.key, 0, encode_dialog(call), 2**31, packed_dialog_count_increment(state)
+                call.key, 0, encode_dialog(call), 2**31, dialog_counter_increment(state)
             )
         assert (tables.dialogs.capacity, tables.dialogs.count_early_and_active()) == (
             capacity,

@@ -15,7 +15,7 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_key, packed_dialog_count_increment
+from proxy.dialog.record import dialog_counter_increment, dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.store import DialogStore
@@ -66,7 +66,7 @@ class EndedCalls:
             )
             payload = encode_dialog_record(record)
             assert self.table.commit(
-                record.key, 0, payload, NOW - 1, packed_dialog_count_increment(DialogState.DELETED)
+                record.key, 0, payload, NOW - 1, dialog_counter_increment(DialogState.DELETED)
             )
 
     def new_sweep(self) -> DialogExpirySweep:

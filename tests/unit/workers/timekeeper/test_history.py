@@ -12,8 +12,7 @@ from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dial
 from proxy.dialog.ended_call import call_history_event, encode_call_event
 from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
 from proxy.dialog.states import DialogState
-from proxy.registrar.binding import Binding
-from proxy.registrar.binding import encode as encode_bindings
+from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.tombstones import make_binding_tombstone

@@ -27,7 +27,7 @@ from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import TimerOwner
 from tests.support.calls.world import World
 from tests.support.workers.transaction_user import Caller
-from workers.system.wakeups import WakerOfChangeRingReaders
+from workers.system.wakeups import ChangeReaderWaker
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallDispatcher
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
@@ -62,7 +62,7 @@ def loop(world: World) -> WorkerEventLoop:
     resolver: Any = IdleResolver()
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
     inbox = Inbox.create(size=4096)
-    readers = WakerOfChangeRingReaders(TableChangeRing.create(None, 64), [])
+    readers = ChangeReaderWaker(TableChangeRing.create(None, 64), [])
     dispatch = CallDispatcher(0, ShardTable.create(None, 1), [inbox], [wake_fd], world.counters)
     return WorkerEventLoop(
         world.core, [], dispatch, inbox, wake_fd, readers, resolver, Poller(select.epoll())

@@ -23,9 +23,9 @@ from loadtests.phones.wire import build_register
 from proxy.cluster.destinations import GatewayStateStore
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS, UDP
 from proxy.core.local_names import ServerIdentity
-from proxy.core.pending import PendingResult
+from proxy.core.pending import AsyncOperation
 from proxy.core.registry import FeatureRegistry
-from proxy.core.signing.signer import Signer
+from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.layout import LEG_FLAG_LOST_IN_CRASH
 from proxy.errors import ConfigError
 from proxy.features.auth.address_groups import AddressGroups
@@ -603,7 +603,7 @@ def test_replacement_worker_answers_stored_requests(context, tmp_path):
         recovery = StoredRequestRecovery(context, core, request_store)
         # the other traffic was stale
         core.worker.load_shedder.observe_queue_delay(9.0, 0.0, core.worker.now)
-        core.worker.load_shedder.set_age_cutoffs(9.0, 0.0, time.time_ns())
+        core.worker.load_shedder.update_stale_message_cutoffs(9.0, 0.0, time.time_ns())
         recovery.resume_orphaned_requests()
         harness.worker.loop.send_queued_messages()
         (response,) = (parse(harness.phone.recv(4_096)),)
@@ -783,7 +783,7 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(context, tmp_path):
             first.branch_and_route_signer.mac_key_first_half,
         ) == (
             None,
-            Signer(context.secret).mac_key_first_half,
+            BranchAndRouteSigner(context.secret).mac_key_first_half,
         )
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 12}}
     with worker_with_settings(context, tmp_path / "two", **sections) as harness:
@@ -895,7 +895,7 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(context, 
         assert worker.server_identity.domains.is_local_host(b"new.example"), "known from the start"
         assert worker.features[Authentication].nonce_issuer.lifetime_ms == 77_000
         for kind in (SUBSCRIBER_QUERY_KIND, ALIAS_QUERY_KIND, ALLOWED_URIS_QUERY_KIND):
-            worker.features[UserLookup].user_query_sender(kind, [kind], PendingResult())
+            worker.features[UserLookup].user_query_sender(kind, [kind], AsyncOperation())
         assert queries == [
             (QueryKind.SUBSCRIBER, [SUBSCRIBER_QUERY_KIND]),
             (QueryKind.ALIASES, [ALIAS_QUERY_KIND]),
@@ -1213,7 +1213,7 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(context, tmp_path, setti
         for later in (0.9, 0.2):
             worker.set_time(worker.now + later, worker.wall_ms)
             rests.append(harness.worker.max_sleep_s())
-        query = PendingResult()
+        query = AsyncOperation()
         worker.pending_policy_operations.try_add_with_timeout(query, 1.0, worker.now)
         rests.append(harness.worker.max_sleep_s())
         query.finish(None)
