@@ -280,7 +280,7 @@ STARTERS = {
     "workers.cli",
     "workers.cli.command_line",
     "workers.cli.quick_commands",
-    "workers.cli.roles",
+    "workers.cli.process_roles",
     "workers.cli.start",
 }
 # These run in the command line or in a fork of the control process, and open the databases with

@@ -36,7 +36,7 @@ from loadtests.nodes.servers import (
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX, replace_once
 from loadtests.phones.load_generator import run_load_generator
-from loadtests.phones.streaming import run_tcp_tls_benchmark
+from loadtests.phones.tcp_tls_phones import run_tcp_tls_benchmark
 from workers.storage.setup import create_tables
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.machine.call_faults import SyscallFaultInjector
 from loadtests.machine.ports import free_port
+from loadtests.machine.syscall_faults import SyscallFaultInjector
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.warm_start import ForkServerClient, PreloadedSipherd
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone

@@ -30,7 +30,7 @@ from typing import Any, Self
 
 from setproctitle import setproctitle
 
-from loadtests.machine import call_faults, processes
+from loadtests.machine import processes, syscall_faults
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import send_command
@@ -120,9 +120,9 @@ def _select_fault_target_processes(fault_target: str) -> None:
     it starts ("children").
     """
     pid = os.getpid()
-    pid_range = {"itself": (pid, pid), "children": (pid + 1, call_faults.MAX_PID)}
+    pid_range = {"itself": (pid, pid), "children": (pid + 1, syscall_faults.MAX_PID)}
     if fault_target:
-        call_faults.write_target_pids(os.environ["FAILING_CALLS_FILE"], pid_range[fault_target])
+        syscall_faults.write_target_pids(os.environ["FAILING_CALLS_FILE"], pid_range[fault_target])
 
 
 class ForkServerProcess:

@@ -44,7 +44,7 @@ from loadtests.machine import processes
 from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.streaming import insecure_tls_context
+from loadtests.phones.tcp_tls_phones import insecure_tls_context
 from loadtests.phones.wire import build_register, build_register_for_transport
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 from workers.settings.streams import FDS_RESERVED_BESIDES_CONNECTIONS

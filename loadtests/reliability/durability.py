@@ -20,7 +20,7 @@ from pathlib import Path
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import build_register
 from loadtests.results.command import build_option_parser

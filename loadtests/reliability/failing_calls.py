@@ -33,7 +33,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.call_faults import (
+from loadtests.machine.syscall_faults import (
     ERRNO_BY_SYSCALL,
     MAX_PID,
     PidRange,

@@ -31,7 +31,7 @@ from pathlib import Path
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import ReceivedSipMessage, build_register
 from loadtests.results.command import build_option_parser

@@ -36,7 +36,7 @@ from loadtests.phones.traffic import (
     traffic_report,
 )
 from loadtests.results.command import build_option_parser, run_and_report
-from loadtests.results.samples import (
+from loadtests.results.resource_samples import (
     ResourceSample,
     config_revisions,
     draw_samples,

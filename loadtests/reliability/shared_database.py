@@ -30,7 +30,7 @@ from loadtests.databases.database_proxy import run_proxy_in_thread
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.redis_server import RedisServer
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import ReceivedSipMessage, build_register
 from loadtests.results.command import build_option_parser

@@ -38,7 +38,7 @@ from loadtests.phones.traffic import (
 from loadtests.reliability.mutate import FuzzMessageSender
 from loadtests.results.charts import ChartPanel
 from loadtests.results.command import build_option_parser, run_and_report
-from loadtests.results.samples import (
+from loadtests.results.resource_samples import (
     MEGABYTE,
     ResourceSample,
     draw_samples,

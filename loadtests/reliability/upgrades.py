@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
-from loadtests.nodes.programs import InstalledVersions, TextReplacementByModule
+from loadtests.nodes.installed_versions import InstalledVersions, TextReplacementByModule
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.traffic import (
     BackgroundTraffic,
@@ -41,7 +41,7 @@ from loadtests.phones.traffic import (
 )
 from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.results.command import build_option_parser, run_and_report
-from loadtests.results.samples import (
+from loadtests.results.resource_samples import (
     ResourceSample,
     draw_samples,
     growth_in_second_half_of_run,

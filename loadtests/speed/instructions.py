@@ -29,14 +29,14 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
 
-from loadtests.nodes.counted_node import CALL_SCENARIOS_BY_BENCHMARK_NAME, NodeBenchmark
-from loadtests.nodes.counted_worker import (
+from loadtests.nodes.node_benchmark import CALL_SCENARIOS_BY_BENCHMARK_NAME, NodeBenchmark
+from loadtests.nodes.servers import PROJECT_ROOT
+from loadtests.nodes.worker_benchmark import (
     REGISTER_TEMPLATE_BY_VENDOR,
     ValgrindInstructionCounter,
     WorkerBenchmark,
     run_batches,
 )
-from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.results.command import build_option_parser
 
 BENCHMARK_OPERATIONS = (
@@ -80,7 +80,7 @@ def run_profiler(
     command = [*_VALGRIND_COMMAND, f"--callgrind-out-file={directory}/%p", sys.executable]
     argv = [
         "-m",
-        "loadtests.nodes.counted_streams",
+        "loadtests.nodes.tcp_tls_benchmark",
         str(_OPERATIONS_PER_BATCH),
         str(batch_count),
         *operations,

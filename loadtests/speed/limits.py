@@ -21,12 +21,12 @@ from pathlib import Path
 
 from loadtests.results.command import build_option_parser
 from proxy.limits import algorithms
-from proxy.limits.feedback import PidControllerState, PidGains, run_pid_step
-from proxy.limits.source import parse_source_key
-from proxy.shm import pipe_view
+from proxy.limits.pid_controller import PidControllerState, PidGains, run_pid_step
+from proxy.limits.source_keys import parse_source_key
+from proxy.shm import rate_limit_admin
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.pipe_layout import RateLimitTiming
-from proxy.shm.pipes import REQUEST_ADMITTED, RateLimitTable
+from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_table import REQUEST_ADMITTED, RateLimitTable
 
 _OFFERED_LOAD_MULTIPLIERS = (1, 2, 10)
 _RATE_LIMIT_INTERVAL_MS = 1_000
@@ -65,11 +65,11 @@ def _feed_load_samples(pipes: RateLimitTable, load_factor: int, until_ms: int) -
     """
     state = PidControllerState()
     while (now := now_ms()) < until_ms:
-        admitted = sum(pipe.admitted_count for pipe in pipe_view.list_pipes(pipes, now))
+        admitted = sum(pipe.admitted_count for pipe in rate_limit_admin.list_pipes(pipes, now))
         load = min(admitted / 2_000, 1.0)
-        pipe_view.store_cpu_and_queue_load(pipes, load, 1_000 * load_factor, now)
+        rate_limit_admin.store_cpu_and_queue_load(pipes, load, 1_000 * load_factor, now)
         rate, state = run_pid_step(PidGains(), 0.1, load, state)
-        pipe_view.set_drop_rate(pipes, b"load", rate)
+        rate_limit_admin.set_drop_rate(pipes, b"load", rate)
         time.sleep(0.2)
 
 

@@ -28,7 +28,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.agents import Callee, OutgoingCall, TrafficCounters
 from loadtests.phones.load_generator import compile_load_generator, run_load_generator
-from loadtests.phones.streaming import TcpTlsPhone
+from loadtests.phones.tcp_tls_phones import TcpTlsPhone
 from loadtests.phones.wire import (
     HasLocalAddress,
     SharedPhoneSocket,

@@ -32,7 +32,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.ports import free_port
 from loadtests.machine.processes import tree_cpu_seconds
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.load_generator import compile_load_generator
 from loadtests.results.command import build_option_parser
 from workers.storage.database import make_engine

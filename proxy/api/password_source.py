@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from proxy.api.server import PolicyBackgroundTask
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.core.pending import AsyncOperation
 from proxy.features.auth.policy_password import ha1_per_algorithm
 from proxy.features.auth.user_lookup import PendingUserQuery, QuerySender
 from proxy.features.auth.user_queries import (
@@ -25,7 +25,7 @@ from proxy.features.auth.user_queries import (
     ResultRows,
     SubscriberQuery,
 )
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.bounds import USER_DB_LOOKUP_TIMEOUT_SECONDS
 from proxy.sip.grammar import as_bytes
 from proxy.storage.queries import QueryStatus

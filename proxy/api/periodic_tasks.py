@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from proxy.api.server import PeriodicJobFunction, PolicyBackgroundTask
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.core.pending import AsyncOperation
 from proxy.limits.bounds import MAX_ASYNC_OPERATIONS_PER_PERIODIC_JOB
 from proxy.limits.counters import PERIODIC_JOB_RUNS
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator

@@ -9,15 +9,15 @@ from proxy.api.slots cimport known
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.core.header_changes cimport HeaderChanges
-from proxy.core.pending cimport AsyncOperation
+from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.auth.address_groups cimport AddressGroups
 from proxy.features.auth.authentication cimport Authentication, challenge_for_credentials
 from proxy.features.auth.sender cimport needs_authentication, record_billing_account
 from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile, remove_from_profile
-from proxy.core.outcome cimport RelayOutcome
+from proxy.core.relay_outcome cimport RelayOutcome
 from proxy.core.request cimport ServerRequest
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
 from proxy.features.gateways.gateway_sets cimport find_source_gateway

@@ -17,9 +17,8 @@ import cython
 
 from proxy.api.server import Server
 from proxy.constants import TRANSPORT_NAMES
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.header_changes import change_body, validate_header_value
-from proxy.core.outcome import RelayOutcome
-from proxy.core.pending import AsyncOperation
 from proxy.core.policy_usage import (
     RECORDED_MISSING_AWAITS,
     MissingAwaitDetector,
@@ -27,6 +26,7 @@ from proxy.core.policy_usage import (
 )
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
 from proxy.core.proxy_request import ProxyRequest, make_request_billed_to_user
+from proxy.core.relay_outcome import RelayOutcome
 from proxy.core.runner import StrOrBytes
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog

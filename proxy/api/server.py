@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.core.pending import AsyncOperation
 from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.runner import PolicyRunner, StrOrBytes
 from proxy.features.dialog_tracking.profiles import require_call_tracker
@@ -28,7 +28,7 @@ from proxy.features.lookups.sql_query import (
 )
 from proxy.features.policy_tools.dialplan import Translation
 from proxy.features.policy_tools.ratelimit import check_rate_limit
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.uac.policy_requests import (
     PolicyRequestSender,
     PolicyRequestSpec,

@@ -12,7 +12,7 @@ from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.path.edge_proxy import EdgeProxy
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.guard import TollFraudGuard
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.filter import TopologyHiding

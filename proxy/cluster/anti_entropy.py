@@ -36,7 +36,7 @@ from proxy.cluster.messages import (
 )
 from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
-from proxy.cluster.sync import IncomingSnapshot, OutgoingSnapshot, choose_snapshot_source
+from proxy.cluster.snapshots import IncomingSnapshot, OutgoingSnapshot, choose_snapshot_source
 
 
 class AntiEntropy:

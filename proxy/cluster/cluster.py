@@ -25,8 +25,8 @@ from proxy.cluster.messages import ClusterHeartbeat, FrameKind, ProfileAndRateCo
 from proxy.cluster.quotas import ChannelCounters, QuotaCoordinator
 from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
+from proxy.cluster.sharing_tags import SharingTags
 from proxy.cluster.store import ReplicatedTables
-from proxy.cluster.tags import SharingTags
 from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock

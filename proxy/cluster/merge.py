@@ -5,8 +5,8 @@ A body is a 16-byte header followed by the payload. The header is: u64 version, 
 flags, u8 zero, u32 expiry time in seconds (0 = never).
 
 The higher version wins, then the higher origin, then a tombstone, then the higher bytes. Every node
-therefore picks the same winner regardless of arrival order. `proxy/registrar/replica.py` does the
-same for each binding of an AoR.
+therefore picks the same winner regardless of arrival order. `proxy/registrar/replica_merge.py` does
+the same for each binding of an AoR.
 """
 
 from __future__ import annotations

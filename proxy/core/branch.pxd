@@ -2,7 +2,7 @@ cimport cython
 from proxy.dialog.nat cimport real_address_for_contact
 from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.reply cimport ReplyRewriter
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address

@@ -17,8 +17,8 @@ from proxy.core.branch_states import (
     TIMER_C,
 )
 from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import NextHopResult
-from proxy.core.relay import ForwardingState
 from proxy.core.reply import ReplyRewriter
 from proxy.dialog.nat import real_address_for_contact
 from proxy.dialog.route_set import remote_target

@@ -6,7 +6,7 @@ from proxy.registrar.save cimport Registrar
 from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.core.emergency cimport EmergencyMatcher
 from proxy.core.local_names cimport ServerIdentity
-from proxy.core.pending cimport RunningAsyncOperations
+from proxy.core.async_operations cimport RunningAsyncOperations
 from proxy.core.registry cimport FeatureRegistry
 from proxy.shm.flows cimport FlowTables
 from proxy.shm.process_table cimport Counters

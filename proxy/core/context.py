@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
+from proxy.core.async_operations import RunningAsyncOperations
 from proxy.core.emergency import DEFAULT_EMERGENCY_DESTINATIONS, EmergencyMatcher
 from proxy.core.local_names import ServerIdentity
-from proxy.core.pending import RunningAsyncOperations
 from proxy.core.policy_errors import PolicyErrorCounter
 from proxy.core.registry import FeatureRegistry
 from proxy.core.signing.signer import BranchAndRouteSigner

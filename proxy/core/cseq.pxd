@@ -1,4 +1,4 @@
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.sip.message cimport Message, parse
 
 cdef int CSEQ

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.sip.digest_client import MAX_CHALLENGES
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message, parse

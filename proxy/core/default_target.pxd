@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.hooks cimport Feature
 from proxy.core.privacy cimport has_privacy_header
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.targets cimport target_for_request_uri
 from proxy.registrar.lookup cimport Target
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop
 from proxy.core.privacy import (
     IDENTITY_HEADERS,
@@ -9,7 +10,6 @@ from proxy.core.privacy import (
     has_privacy_header,
     is_trusted,
 )
-from proxy.core.relay import ForwardingState
 from proxy.core.targets import target_for_request_uri
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.registrar.lookup import Target

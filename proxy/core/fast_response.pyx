@@ -13,7 +13,7 @@ from libc.string cimport memcmp, memcpy
 
 from proxy.registrar.lookup cimport Target
 from proxy.core.branch cimport Branch
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.fork cimport Fork
 from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address

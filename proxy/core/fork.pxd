@@ -5,9 +5,9 @@ from proxy.registrar.lookup cimport Target
 from proxy.core.branch cimport Branch, group_by_q
 from proxy.core.response_context cimport ResponseContext
 from proxy.core.next_hop.flows cimport phone_address_after_reconnect
-from proxy.core.pending cimport rounded_timeout_s
+from proxy.core.async_operations cimport rounded_timeout_s
 from proxy.core.privacy cimport has_privacy_header
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.targets cimport check_destination_allowed
 from proxy.core.loop_detection cimport spiral_count
 from proxy.core.context cimport WorkerContext

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import cast
 
 from proxy.constants import reason_phrase
+from proxy.core.async_operations import rounded_timeout_s
 from proxy.core.branch import (
     STATUS_FLOW_FAILED,
     Branch,
@@ -25,13 +26,12 @@ from proxy.core.branch_states import (
 )
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import outgoing_cseq, response_with_cseq
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import get_topology_filter
 from proxy.core.loop_detection import spiral_count
 from proxy.core.next_hop.flows import phone_address_after_reconnect
 from proxy.core.next_hop.locate import NextHopResult
-from proxy.core.pending import rounded_timeout_s
 from proxy.core.privacy import has_privacy_header, identity_removal_edits
-from proxy.core.relay import ForwardingState
 from proxy.core.response_context import ResponseContext
 from proxy.core.targets import check_destination_allowed
 from proxy.errors import BadMessage, NextHopUnreachable

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.branch cimport Branch, BranchOwner
 from proxy.core.context cimport WorkerContext
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address

@@ -16,8 +16,8 @@ from typing import Any, Protocol
 
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
 from proxy.core.registry import HOOK_NAMES, FeatureRegistry
-from proxy.core.relay import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.registrar.lookup import Target

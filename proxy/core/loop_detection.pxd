@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.core.signing.signer cimport BranchAndRouteSigner, hex_digits
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport Via

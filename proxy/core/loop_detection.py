@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from proxy.constants import OWN_VIA_BRANCH_LENGTH
+from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.flows import response_destination
-from proxy.core.relay import ForwardingState
 from proxy.core.signing.signer import hex_digits
 from proxy.limits import bounds
 from proxy.sip.address import Address

@@ -12,8 +12,8 @@ from typing import Final
 
 from proxy.core.default_target import default_target
 from proxy.core.hooks import PolicyHandler
-from proxy.core.outcome import RelayOutcome
 from proxy.core.proxy_request import ProxyRequest
+from proxy.core.relay_outcome import RelayOutcome
 from proxy.core.stateless import (
     forward_ack_by_default,
     handle_unmatched_ack,

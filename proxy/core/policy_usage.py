@@ -21,7 +21,7 @@ from proxy.registrar import lookup
 from proxy.sip.grammar import as_bytes
 
 if TYPE_CHECKING:
-    from proxy.core.pending import AsyncOperation
+    from proxy.core.async_operations import AsyncOperation
 
 MAX_RECORDED_MISSING_AWAITS: Final = 16
 RECORDED_MISSING_AWAITS: Final[list[str]] = []  # discarded by the currently running policy

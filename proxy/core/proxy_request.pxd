@@ -4,7 +4,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.hooks cimport DialogObserver
 from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
-from proxy.core.outcome cimport RelayOutcome
+from proxy.core.relay_outcome cimport RelayOutcome
 from proxy.core.request cimport ServerRequest
 from proxy.core.targets cimport reachable_targets
 from proxy.core.user cimport User

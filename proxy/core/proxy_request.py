@@ -7,9 +7,9 @@ import cython
 from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.outcome import RelayOutcome
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS
 from proxy.core.privacy import claimed_caller_uri, credentials_realm, is_anonymous_uri, is_trusted
+from proxy.core.relay_outcome import RelayOutcome
 from proxy.core.request import ServerRequest
 from proxy.core.runner import StrOrBytes
 from proxy.core.targets import reachable_targets

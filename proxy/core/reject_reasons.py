@@ -7,7 +7,7 @@ so on) stores its own name in `request.rejected_by`. That name is recorded with 
 from __future__ import annotations
 
 from proxy.core.branch import Branch
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD
 from proxy.dialog.rejection_sources import (
     REJECTED_BY_GATEWAY,

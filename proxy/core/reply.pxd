@@ -2,7 +2,7 @@ cimport cython
 from proxy.registrar.lookup cimport Target
 from proxy.core.header_changes cimport HeaderChanges, contact_uri_set_by_policy
 from proxy.core.local_names cimport ServerIdentity
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport build_forwarded_response
 

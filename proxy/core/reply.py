@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges, change_body, contact_uri_set_by_policy
 from proxy.core.local_names import ServerIdentity
-from proxy.core.relay import ForwardingState
 from proxy.registrar.lookup import Target
 from proxy.sip.grammar import as_bytes
 from proxy.sip.header_ids import CALL_ID, FROM, REQUIRE, TO

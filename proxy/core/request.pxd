@@ -4,9 +4,9 @@ from proxy.constants cimport reason_phrase
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
 from proxy.core.default_target cimport default_target
-from proxy.core.outcome cimport RelayOutcome
-from proxy.core.pending cimport AsyncOperation
-from proxy.core.relay cimport ForwardingState
+from proxy.core.relay_outcome cimport RelayOutcome
+from proxy.core.async_operations cimport AsyncOperation
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.reply cimport ReplyRewriter
 from proxy.core.fork cimport Fork
 from proxy.core.branch cimport Branch

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any
 
 from proxy.constants import CAPABILITY_HEADERS, DIALOG_FORMING_METHODS, SIP_PORT, reason_phrase
 from proxy.core import history
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
 from proxy.core.context import WorkerContext
 from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver, InviteRecovery, get_topology_filter
 from proxy.core.loop_detection import has_looped
 from proxy.core.next_hop.route_names import resolve_routes_then_run_policy
-from proxy.core.outcome import RelayOutcome
-from proxy.core.pending import AsyncOperation
 from proxy.core.reject_reasons import record_rejection
-from proxy.core.relay import ForwardingState
+from proxy.core.relay_outcome import RelayOutcome
 from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_topology_hiding_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner

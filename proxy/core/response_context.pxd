@@ -3,7 +3,7 @@ from proxy.core.branch cimport (
     Branch, BranchOwner, address_after_nat_rebinding, responder_nat_address,
 )
 from proxy.core.hooks cimport DialogObserver, get_topology_filter
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.signing.flow_token cimport edits_adding_callee_flow_token, contact_with_address
 from proxy.dialog.route_set cimport has_contact_uri, remote_target
 from proxy.registrar.lookup cimport Target

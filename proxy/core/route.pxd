@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.core.local_names cimport ServerIdentity
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.sip.grammar cimport Bytes, slice_bytes, find_byte, contains_text, slice_equals
 from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import cython
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.local_names import ServerIdentity
-from proxy.core.relay import ForwardingState
-from proxy.core.signing.name_token import CALLER_CONTACT_TOKEN_PARAM
+from proxy.core.signing.from_to_token import CALLER_CONTACT_TOKEN_PARAM
 from proxy.sip.header_ids import ROUTE
 from proxy.sip.headers import NameAddr, parse_routes
 from proxy.sip.uri import Uri, parse_uri

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.fork cimport ForkOwner
-from proxy.core.pending cimport AsyncOperation
+from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.context cimport WorkerContext
 
 cdef extern from "Python.h":

@@ -11,9 +11,9 @@ from typing import Any
 
 import cython
 
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.fork import ForkOwner
-from proxy.core.pending import AsyncOperation
 from proxy.core.policy_errors import policy_error_location, should_log_nth_error
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS, MissingAwaitError
 from proxy.errors import BadMessage, PolicyAborted, RequestRejected

@@ -6,7 +6,7 @@ from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.targets cimport target_for_request_uri
 from proxy.core.signing.flow_token cimport contact_with_address, edits_adding_callee_flow_token
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.route cimport try_remove_own_route_fast
 from proxy.core.targets cimport check_destination_allowed
 from proxy.core.context cimport WorkerContext

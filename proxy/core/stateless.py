@@ -15,13 +15,13 @@ import cython
 from proxy.constants import LOCAL_TO_TAG_LENGTH
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import MAX_CSEQ_OFFSET, increase_cseq, response_with_cseq
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver, get_topology_filter
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import pop_own_routes_using_dns_cache
 from proxy.core.privacy import identity_removal_edits, is_trusted
 from proxy.core.proxy_request import ProxyRequest, make_request
-from proxy.core.relay import ForwardingState
 from proxy.core.signing.flow_token import (
     callee_contact_token,
     contact_with_address,

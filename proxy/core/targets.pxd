@@ -13,7 +13,7 @@ from proxy.core.next_hop.flows cimport (
     filter_reachable_targets,
     party_address_after_reconnect,
 )
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with

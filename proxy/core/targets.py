@@ -11,6 +11,7 @@ from typing import Any
 
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import get_topology_filter
 from proxy.core.next_hop.flows import (
     filter_reachable_targets,
@@ -18,7 +19,6 @@ from proxy.core.next_hop.flows import (
     party_address_after_reconnect,
     switch_to_current_flow,
 )
-from proxy.core.relay import ForwardingState
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.layout import (
     CALLER_CONTACT_INDEX,

@@ -55,7 +55,7 @@ from proxy.dialog.record import (
     read_leg_string,
 )
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
-from proxy.dialog.replica import is_dialog_tombstone
+from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.dialog.states import (
     DIALOG_EVENT_COUNT,
     DialogEvent,

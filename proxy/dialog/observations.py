@@ -44,7 +44,7 @@ from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.ended_call import read_steady_time_ms
 from proxy.dialog.fields import copy_with_extension_field
-from proxy.dialog.outcome import is_outcome_inferred
+from proxy.dialog.outcome_certainty import is_outcome_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import (
     copy_with_added_leg,

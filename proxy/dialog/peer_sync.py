@@ -11,13 +11,13 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog import layout as dialog_layout
-from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.replica_merge import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.shm import layout
-from proxy.shm.continuity import no_records_lost_since_ms
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32
+from proxy.shm.record_loss import no_records_lost_since_ms
 
 # Header words of the dialog table.
 _LAST_SYNC_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 144

@@ -31,7 +31,7 @@ from proxy.dialog.record import (
     is_record_well_formed,
     read_dialog_string,
 )
-from proxy.dialog.replica import make_dialog_tombstone
+from proxy.dialog.replica_merge import make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError

@@ -1,9 +1,9 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.outcome cimport is_outcome_inferred
+from proxy.dialog.outcome_certainty cimport is_outcome_inferred
 from proxy.dialog.record cimport is_record_well_formed
-from proxy.dialog.replica cimport is_dialog_tombstone
+from proxy.dialog.replica_merge cimport is_dialog_tombstone
 from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.shm.packed cimport get_u32

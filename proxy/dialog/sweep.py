@@ -25,10 +25,10 @@ from proxy.dialog.observations import (
     is_unmatched_message_record,
     read_unmatched_message,
 )
-from proxy.dialog.outcome import is_outcome_inferred
+from proxy.dialog.outcome_certainty import is_outcome_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import is_record_well_formed
-from proxy.dialog.replica import is_dialog_tombstone
+from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker

@@ -38,6 +38,7 @@ from proxy.dialog.observations import (
     apply_or_defer_unmatched_message,
     on_unmatched_ack_or_bye,
 )
+from proxy.dialog.placeholder import placeholder_dialog
 from proxy.dialog.record import (
     dialog_key,
     find_leg_offset,
@@ -50,7 +51,6 @@ from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import storable_sdp
-from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.errors import PolicyAborted
 from proxy.limits.bounds import MAX_DIALOG_URI_BYTES
 from proxy.limits.counters import CREATED_DIALOGS, DIALOGS_NOT_CREATED_TABLE_FULL

@@ -402,7 +402,7 @@ def copy_updated_for_bye_response(
         put_u32(q, offset, cseq)
     if is_successful:
         draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_FLAG_BYE_SEEN
-        # needed when merging with a node that saw the 2xx (replica.py)
+        # needed when merging with a node that saw the 2xx (replica_merge.py)
         if state == STATE_EARLY:
             put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, bye_received_ms)
             put_u16(q, leg_offset + LEG_END_REASON_OFFSET, _END_REASON_CALLER_BYE)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from proxy.gateways.choice import ORDER_AS_LISTED
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.route_table import RouteTable
+from proxy.gateways.selection import ORDER_AS_LISTED
 
 SORT_ALGORITHM_BY_WEIGHT = "W"
 NO_TIME_RECURRENCE = -1

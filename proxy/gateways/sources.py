@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable
 from typing import Final
 
 from proxy.gateways.gateway import Gateway
-from proxy.limits.source import Network
+from proxy.limits.source_keys import Network
 from proxy.sip.address import Address
 
 _ANY_LISTENER_OR_PORT: Final = None  # wildcard for our listener or the gateway's port

@@ -11,7 +11,7 @@ from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.layout import MAX_BINDING_VERSION
 from proxy.registrar.record import binding_count, binding_count_for_statistics
-from proxy.registrar.replica import BindingsCodec
+from proxy.registrar.replica_merge import BindingsCodec
 from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.table import SharedHashTable
 

@@ -18,7 +18,7 @@ All integers are little-endian.
 from typing import Final
 
 FORMAT_VERSION: Final = 1
-# format of a delta record between nodes, without strings (replica.py)
+# format of a delta record between nodes, without strings (replica_merge.py)
 FORMAT_VERSION_WITHOUT_STRINGS: Final = 2
 HEADER_BYTES: Final = 8
 BINDING_HEADER_BYTES: Final = 56
@@ -53,7 +53,7 @@ MAX_BINDING_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 FLAG_BEHIND_NAT = 1  # flag: send requests to the source address of the REGISTER
 # the bits from here up to `TOMBSTONE_FLAG` are for the operator's flags
 FIRST_USER_DEFINED_FLAG_BIT: Final = 1
-TOMBSTONE_FLAG: Final = 0x8000  # flag: the binding is a tombstone (replica.py)
+TOMBSTONE_FLAG: Final = 0x8000  # flag: the binding is a tombstone (replica_merge.py)
 WILDCARD_CONTACT: Final = b"*"  # contact of a tombstone for all older bindings (`Contact: *`)
 EXPIRY_TIME_OF_TOMBSTONES: Final = 1  # expiry time of a tombstone, so that it never looks live
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
@@ -62,7 +62,7 @@ MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is cons
 # Unix time since which the contact has been registered without interruption
 REGISTERED_SINCE_FIELD: Final = b"since"
 PUSH_TOKEN_FIELD: Final = b"push"  # push token: provider, param and prid (push.py)
-# hosts that the REGISTER passed (provenance.py)
+# hosts that the REGISTER passed (source_hosts.py)
 REGISTERED_FROM_HOSTS_FIELD: Final = b"registered_from"
 
 # Values of `Target.uri_source_flags`, which says who supplied a target's URI. It is 0 if the policy

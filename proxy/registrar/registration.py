@@ -15,9 +15,9 @@ from proxy.limits.bounds import (
 )
 from proxy.registrar.domains import is_ip_address
 from proxy.registrar.methods import ALL_METHODS_MASK
-from proxy.registrar.provenance import is_reached_at_register_source, source_and_via_hosts
 from proxy.registrar.push import parse_push_contact
 from proxy.registrar.rules import RegistrarRules
+from proxy.registrar.source_hosts import is_reached_at_register_source, source_and_via_hosts
 from proxy.sip.address import Address
 from proxy.sip.header_ids import ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA
 from proxy.sip.headers import ContactValue, parse_contacts, parse_expires, parse_routes

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from proxy.limits.source import TrustedNetworks, parse_source_key
+from proxy.limits.source_keys import TrustedNetworks, parse_source_key
 from proxy.script_tables.table import decode_or_empty_record
 from proxy.shm.flood_sources import FloodSourceTable
 

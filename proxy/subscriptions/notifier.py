@@ -21,13 +21,13 @@ from proxy.limits import bounds
 from proxy.registrar.binding import Binding
 from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.lookup import Target
-from proxy.subscriptions.documents import (
+from proxy.subscriptions.notification import Notification
+from proxy.subscriptions.notify_bodies import (
     dialog_element,
     dialog_info_document,
     presence_document,
     presence_state,
 )
-from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import (
     DIALOG_PACKAGE,
     PRESENCE_PACKAGE,

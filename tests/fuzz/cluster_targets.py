@@ -17,13 +17,13 @@ from proxy.dialog.deadlines import (
 )
 from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
 from proxy.dialog.local_requests import build_in_dialog_request, routing_to_party
-from proxy.dialog.replica import DialogCodec
+from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.states import EndReason
 from proxy.errors import BadClusterFrame, BadMessage
 from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import FORMAT_VERSION_WITHOUT_STRINGS
-from proxy.registrar.replica import BindingsCodec
+from proxy.registrar.replica_merge import BindingsCodec
 from proxy.versions.hlc import HybridClock
 from tests.fuzz.frames import BODIES, WALL, make_frame
 from tests.support.cluster.simulated_store import MemoryStore

@@ -45,7 +45,12 @@ def main(name: str, arguments: list[str]) -> None:
         sys.meta_path.insert(0, SourceOnlyFinder())
         from tests.fuzz import cluster_targets, targets
 
-        packages = ("proxy.sip.", "proxy.cluster.", "proxy.registrar.replica", "proxy.dialog.")
+        packages = (
+            "proxy.sip.",
+            "proxy.cluster.",
+            "proxy.registrar.replica_merge",
+            "proxy.dialog.",
+        )
         _instrument([module for key, module in sys.modules.items() if key.startswith(packages)])
         target = {**targets.TARGETS, **cluster_targets.TARGETS}[name]
     from tests.fuzz import frames

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.call_faults import SyscallFaultInjector, build_fault_injection_library
+from loadtests.machine.syscall_faults import SyscallFaultInjector, build_fault_injection_library
 from loadtests.nodes.warm_start import ForkServerClient, ForkServerProcess
 from tests.support.servers.process_harness import WAIT_TIMEOUT_S, wait_for
 

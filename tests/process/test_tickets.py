@@ -10,8 +10,8 @@ from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import free_port
 from loadtests.machine.processes import child_pids_by_role
 from loadtests.nodes.servers import Sipherd, wait_for
-from loadtests.phones.streaming import TcpTlsPhone as Phone
-from loadtests.phones.streaming import (
+from loadtests.phones.tcp_tls_phones import TcpTlsPhone as Phone
+from loadtests.phones.tcp_tls_phones import (
     insecure_tls_context,
     register_all_phones,
     resume_tls_sessions,

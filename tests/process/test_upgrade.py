@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.ports import free_port
-from loadtests.nodes.programs import InstalledVersions
+from loadtests.nodes.installed_versions import InstalledVersions
 from loadtests.reliability.guessing import PasswordGuesser
 from proxy.errors import SipherdError
 from tests.process.cluster_harness import Pair, are_equal, has_binding, register, start_both

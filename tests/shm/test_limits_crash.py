@@ -17,16 +17,16 @@ from proxy.limits.algorithms import (
     ALGORITHM_SLOT_BASED_TAILDROP,
     ALGORITHM_TAILDROP,
 )
-from proxy.limits.source import parse_source_key
-from proxy.shm import pipe_view
+from proxy.limits.source_keys import parse_source_key
+from proxy.shm import rate_limit_admin
 from proxy.shm.flood_sources import (
     VERDICT_SOURCE_ALLOWED,
     VERDICT_SOURCE_BANNED,
     VERDICT_SOURCE_OVER_LIMIT,
     FloodSourceTable,
 )
-from proxy.shm.pipe_layout import RateLimitTiming
-from proxy.shm.pipes import PIPE_TABLE_FULL, REQUEST_ADMITTED, RateLimitTable
+from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_table import PIPE_TABLE_FULL, REQUEST_ADMITTED, RateLimitTable
 from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
 TIMING = RateLimitTiming(
@@ -51,7 +51,7 @@ def count_admitted(pipes: RateLimitTable, name: bytes, limit: int, algorithm: in
 
 def assert_consistent(pipes: RateLimitTable) -> bool:
     """Assert that names, entries and the count agree after the lock has been taken once."""
-    names = [pipe.name for pipe in pipe_view.list_pipes(pipes, NOW)]
+    names = [pipe.name for pipe in rate_limit_admin.list_pipes(pipes, NOW)]
     assert len(set(names)) == len(names) == pipes.pipe_count
     assert all(pipes.find_pipe_offset(name) for name in names)
     return True
@@ -65,7 +65,7 @@ def assert_consistent(pipes: RateLimitTable) -> bool:
 def test_crash_in_a_check_costs_at_most_one_count(algorithm, used):
     for kill in crash_points(1 if used else 10):
         pipes = make()
-        pipe_view.store_cpu_and_queue_load(pipes, 0.5, 0, NOW)
+        rate_limit_admin.store_cpu_and_queue_load(pipes, 0.5, 0, NOW)
         for _ in range(used):
             pipes.check_request(b"p", 5, algorithm, NOW)
         kill(pipes.check_request, b"p", 5, algorithm, NOW + 1)
@@ -126,12 +126,16 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
         pipes = make()
         pipes.find_or_create_pipe(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
         reports: list[Callable[[], object]] = [
-            lambda pipes=pipes: pipe_view.store_peer_request_count(pipes, b"p", 2, 1, 3, NOW),
-            lambda pipes=pipes: pipe_view.store_peer_request_count(pipes, b"p", 2, 2, 7, NOW),
+            lambda pipes=pipes: rate_limit_admin.store_peer_request_count(
+                pipes, b"p", 2, 1, 3, NOW
+            ),
+            lambda pipes=pipes: rate_limit_admin.store_peer_request_count(
+                pipes, b"p", 2, 2, 7, NOW
+            ),
         ]
         reports[0]()
         kill(reports[1])
-        dump = pipe_view.dump_pipe(pipes, b"p", NOW)
+        dump = rate_limit_admin.dump_pipe(pipes, b"p", NOW)
         assert dump is not None
         assert dump.counts_by_peer.get(2, 0) in (0, 3, 7)
         reports[1]()

@@ -9,9 +9,14 @@ from proxy.limits.algorithms import (
     ALGORITHM_SLOT_BASED_TAILDROP,
     ALGORITHM_TAILDROP,
 )
-from proxy.shm import pipe_layout, pipe_view
-from proxy.shm.pipe_layout import RateLimitTiming
-from proxy.shm.pipes import PIPE_TABLE_FULL, REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
+from proxy.shm import rate_limit_admin, rate_limit_layout
+from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_table import (
+    PIPE_TABLE_FULL,
+    REQUEST_ADMITTED,
+    REQUEST_REJECTED,
+    RateLimitTable,
+)
 from tests.support.shm.processes import end, spawn_stopped
 
 TIMING = RateLimitTiming(
@@ -30,7 +35,7 @@ def make(capacity: int = 8, timing: RateLimitTiming = TIMING) -> RateLimitTable:
 def unused_tags(pipes: RateLimitTable) -> int:
     """Count the unused tags; a lookup of an unknown name ends at the first one."""
     return sum(
-        pipes.arena.u64(pipe_layout.HASH_INDEX_OFFSET + 8 * tag) == 0
+        pipes.arena.u64(rate_limit_layout.HASH_INDEX_OFFSET + 8 * tag) == 0
         for tag in range(pipes.hash_index_slot_count)
     )
 
@@ -56,7 +61,8 @@ def test_table_with_all_tags_used_by_an_earlier_version_recovers():
     pipes = make()
     for tag in range(pipes.hash_index_slot_count):
         pipes.arena.put_u64(
-            pipe_layout.HASH_INDEX_OFFSET + 8 * tag, pipe_layout.DELETED_HASH_SLOT_MARKER
+            rate_limit_layout.HASH_INDEX_OFFSET + 8 * tag,
+            rate_limit_layout.DELETED_HASH_SLOT_MARKER,
         )
     for number in range(8):
         pipes.check_request(
@@ -102,7 +108,7 @@ def test_a_pipe_counts_beyond_sixteen_bits():
     pipes = make()
     entry = pipes.find_or_create_pipe(b"p", 1, ALGORITHM_TAILDROP, START)
     pipes.arena.put_u64(
-        entry + pipe_layout.ADMITTED_REQUEST_COUNTS_OFFSET, START // 1_000 << 32 | 69_999
+        entry + rate_limit_layout.ADMITTED_REQUEST_COUNTS_OFFSET, START // 1_000 << 32 | 69_999
     )
     assert [pipes.check_request(b"p", 70_000, ALGORITHM_TAILDROP, START) for _ in range(2)] == [
         REQUEST_ADMITTED,
@@ -121,7 +127,7 @@ def test_pipe_is_kept_and_replicated_while_its_count_is_nonzero(algorithm, last_
         assert pipes.check_request(b"p", 99, algorithm, START + ms) == REQUEST_ADMITTED
     entry, now = pipes.find_pipe_offset(b"p"), START + last_ms
     while count := pipes.recently_admitted_count(entry, algorithm, now):
-        assert (pipes.remove_idle_pipes(now), pipe_view.local_pipe_counts(pipes, now)) == (
+        assert (pipes.remove_idle_pipes(now), rate_limit_admin.local_pipe_counts(pipes, now)) == (
             0,
             [(b"p", count)],
         )
@@ -135,7 +141,7 @@ def test_pipe_is_created_with_its_parameters_in_any_free_slot():
         assert pipes.find_or_create_pipe(name, 5, ALGORITHM_SLIDING_WINDOW_1S, now)
     assert pipes.remove_idle_pipes(later) == 1
     assert pipes.find_or_create_pipe(b"new", 7, ALGORITHM_SLOT_BASED_TAILDROP, later)
-    assert pipe_view.list_pipes(pipes, later)[2:] == [
+    assert rate_limit_admin.list_pipes(pipes, later)[2:] == [
         (b"c", ALGORITHM_SLIDING_WINDOW_1S, 5, 0, 0, False),
         (b"new", ALGORITHM_SLOT_BASED_TAILDROP, 7, 0, 0, False),
     ]
@@ -143,13 +149,13 @@ def test_pipe_is_created_with_its_parameters_in_any_free_slot():
 
 def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
     pipes, names = make(4), (b"%d" % number for number in range(999))
-    last_tag = pipe_layout.HASH_INDEX_OFFSET + 8 * (pipes.hash_index_slot_count - 1)
+    last_tag = rate_limit_layout.HASH_INDEX_OFFSET + 8 * (pipes.hash_index_slot_count - 1)
     while not pipes.arena.u64(last_tag):  # until the last tag is in use too
         pipes, used = make(4), [next(names) for _ in range(4)]
         for name in used:
             pipes.find_or_create_pipe(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
     later = START + 4_000_000
-    pid = spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK_OFFSET))
+    pid = spawn_stopped(lambda: pipes.arena.lock(rate_limit_layout.LOCK_OFFSET))
     try:
         results = [
             pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, later)
@@ -165,10 +171,10 @@ def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
 def test_entry_without_a_tag_is_freed_by_repair():
     pipes = make(1)
     pipes.find_or_create_pipe(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
-    for at in range(pipe_layout.HASH_INDEX_OFFSET, pipes.entries_offset, 8):
+    for at in range(rate_limit_layout.HASH_INDEX_OFFSET, pipes.entries_offset, 8):
         if pipes.arena.u64(at):
             pipes.arena.put_u32(at, 999_999)  # no such entry
-    end(spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK_OFFSET)))
+    end(spawn_stopped(lambda: pipes.arena.lock(rate_limit_layout.LOCK_OFFSET)))
     assert [
         pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) for _ in range(2)
     ] == [REQUEST_ADMITTED, REQUEST_REJECTED]

@@ -20,11 +20,16 @@ from proxy.limits.algorithms import (
     ALGORITHM_TAILDROP,
     rate_limit_algorithm_id,
 )
-from proxy.limits.feedback import PidGains
-from proxy.shm import layout, pipe_layout, pipe_view
+from proxy.limits.pid_controller import PidGains
+from proxy.shm import layout, rate_limit_admin, rate_limit_layout
 from proxy.shm.arena import Arena
-from proxy.shm.pipe_layout import RateLimitTiming
-from proxy.shm.pipes import PIPE_TABLE_FULL, REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
+from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_table import (
+    PIPE_TABLE_FULL,
+    REQUEST_ADMITTED,
+    REQUEST_REJECTED,
+    RateLimitTable,
+)
 
 TIMING = RateLimitTiming(
     counting_interval_ms=1_000,
@@ -159,10 +164,10 @@ def test_network_algorithm_limits_by_socket_queue_size():
     pipes = make()
     # no sample has been taken yet
     assert pipes.check_request(b"p", 0, ALGORITHM_NETWORK_LOAD, START) == REQUEST_ADMITTED
-    pipe_view.store_cpu_and_queue_load(pipes, 0.0, 4_096, START)
+    rate_limit_admin.store_cpu_and_queue_load(pipes, 0.0, 4_096, START)
     assert pipes.check_request(b"p", 4_096, ALGORITHM_NETWORK_LOAD, START) == REQUEST_ADMITTED
     assert pipes.check_request(b"p", 4_095, ALGORITHM_NETWORK_LOAD, START) == REQUEST_REJECTED
-    assert pipe_view.list_pipes(pipes, START) == [
+    assert rate_limit_admin.list_pipes(pipes, START) == [
         (b"p", ALGORITHM_NETWORK_LOAD, 4_095, 2, 0, False)
     ]
     # the sample is stale
@@ -173,15 +178,15 @@ def test_network_algorithm_limits_by_socket_queue_size():
 
 def test_feedback_algorithm_rejects_at_the_given_drop_rate():
     pipes = make()
-    pipe_view.store_cpu_and_queue_load(pipes, 0.9, 0, START)
+    rate_limit_admin.store_cpu_and_queue_load(pipes, 0.9, 0, START)
     pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START)
-    pipe_view.set_drop_rate(pipes, b"p", 2_500)
+    rate_limit_admin.set_drop_rate(pipes, b"p", 2_500)
     passed = sum(
         pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START + n // 2) for n in range(1_000)
     )
     assert 740 <= passed <= 760
     assert pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START + 9_000) == REQUEST_ADMITTED
-    pipe_view.set_drop_rate(pipes, b"unknown", 2_500)
+    rate_limit_admin.set_drop_rate(pipes, b"unknown", 2_500)
     assert pipes.pipe_count == 1
 
 
@@ -196,9 +201,9 @@ def test_limit_and_algorithm_may_change_between_two_checks():
     ]
     assert pipes.check_request(b"p", 3, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_ADMITTED
     assert pipes.check_request(b"p", 3, ALGORITHM_TAILDROP, START) == REQUEST_ADMITTED
-    assert pipe_view.list_pipes(pipes, START) == [(b"p", ALGORITHM_TAILDROP, 3, 1, 0, False)]
+    assert rate_limit_admin.list_pipes(pipes, START) == [(b"p", ALGORITHM_TAILDROP, 3, 1, 0, False)]
     assert pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_REJECTED
-    assert pipe_view.list_pipes(pipes, START) == [
+    assert rate_limit_admin.list_pipes(pipes, START) == [
         (b"p", ALGORITHM_SLOT_BASED_TAILDROP, 1, 3, 0, False)
     ]
 
@@ -208,10 +213,10 @@ def test_limit_and_algorithm_may_change_between_two_checks():
 
 def test_idle_pipe_is_evicted_without_losing_counts():
     pipes = make(capacity=8)
-    assert pipe_view.declare_pipe(pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
+    assert rate_limit_admin.declare_pipe(pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
     for number in range(7):
         pipes.check_request(b"p%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
-        pipe_view.set_drop_rate(pipes, b"p%d" % number, 2_500)
+        rate_limit_admin.set_drop_rate(pipes, b"p%d" % number, 2_500)
     assert (
         pipes.check_request(b"too early", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 2_900)
         == PIPE_TABLE_FULL
@@ -227,7 +232,7 @@ def test_idle_pipe_is_evicted_without_losing_counts():
     assert (
         pipes.check_request(b"one more", 1, ALGORITHM_SLOT_BASED_TAILDROP, later) == PIPE_TABLE_FULL
     )
-    rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, later)}
+    rates = {pipe.name: pipe.drop_rate for pipe in rate_limit_admin.list_pipes(pipes, later)}
     survivors = {b"declared": 0, b"p3": 2_500}
     assert rates == survivors | {b"new%d" % number: 0 for number in range(6)}
     for number in range(1, 999):  # the tags of evicted pipes are reused as well
@@ -242,17 +247,19 @@ def test_idle_pipe_is_evicted_without_losing_counts():
 def test_large_table_is_searched_for_a_free_slot_incrementally():
     pipes = make(capacity=129)
     for number in range(128):
-        assert pipe_view.declare_pipe(pipes, b"%d" % number, 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
+        assert rate_limit_admin.declare_pipe(
+            pipes, b"%d" % number, 5, ALGORITHM_SLOT_BASED_TAILDROP, 0
+        )
     assert pipes.check_request(b"old", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_ADMITTED
     results = [
         pipes.check_request(b"new", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 9_000)
         for _ in range(3)
     ]
     assert results == [PIPE_TABLE_FULL, PIPE_TABLE_FULL, REQUEST_ADMITTED]
-    assert not pipe_view.declare_pipe(
+    assert not rate_limit_admin.declare_pipe(
         pipes, b"one more", 5, ALGORITHM_SLOT_BASED_TAILDROP, START + 9_000
     )
-    pipe_view.set_drop_rate(pipes, b"one more", 2_500)
+    rate_limit_admin.set_drop_rate(pipes, b"one more", 2_500)
     assert RateLimitTable.from_arena(pipes.arena).pipe_count == 129
 
 
@@ -272,13 +279,13 @@ def test_admissions_with_a_later_timestamp_still_count(algorithm, later):
 
 def test_unused_pipes_expire():
     pipes = make()
-    pipe_view.declare_pipe(pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
+    rate_limit_admin.declare_pipe(pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
     for number in range(6):
         pipes.check_request(b"p%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
     pipes.check_request(b"p0", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 3_000_000)
     assert pipes.remove_idle_pipes(START + 3_600_000) == 0
     assert pipes.remove_idle_pipes(START + 3_602_000) == 5
-    assert [pipe.name for pipe in pipe_view.list_pipes(pipes, START)] == [b"declared", b"p0"]
+    assert [pipe.name for pipe in rate_limit_admin.list_pipes(pipes, START)] == [b"declared", b"p0"]
     assert (
         pipes.check_request(b"p5", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 3_602_000)
         == REQUEST_ADMITTED
@@ -317,7 +324,7 @@ def test_long_name_is_stored_as_prefix_and_hash():
         assert (
             pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_REJECTED
         )
-    names = sorted(pipe.name for pipe in pipe_view.list_pipes(pipes, START))
+    names = sorted(pipe.name for pipe in rate_limit_admin.list_pipes(pipes, START))
     assert names[0] == longest
     assert [len(name) for name in names] == [bounds.MAX_RATE_LIMIT_NAME_BYTES] * 3
 
@@ -331,7 +338,7 @@ def test_counts_with_an_impossible_timestamp_are_ignored(algorithm):
     pipes.check_request(b"p", 1, algorithm, START)
     entry = pipes.find_pipe_offset(b"p")
     for at in range(
-        entry + pipe_layout.OFFERED_REQUEST_COUNTS_OFFSET, entry + pipes.entry_bytes, 8
+        entry + rate_limit_layout.OFFERED_REQUEST_COUNTS_OFFSET, entry + pipes.entry_bytes, 8
     ):
         pipes.arena.put_u64(at, 0x7FFFFFFF_FFFFFFFF)
     assert pipes.check_request(b"p", 1, algorithm, START) == REQUEST_ADMITTED
@@ -344,7 +351,7 @@ def test_corrupt_pipe_count_does_not_underflow():
         assert (
             pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_ADMITTED
         )
-    pipes.arena.put_u32(pipe_layout.PIPE_COUNT_OFFSET, 0)
+    pipes.arena.put_u32(rate_limit_layout.PIPE_COUNT_OFFSET, 0)
     later = START + 9_000_000
     assert pipes.remove_idle_pipes(later) == 2
     assert pipes.pipe_count == 0
@@ -357,7 +364,7 @@ def test_file_layout_matches_released_versions():
     """Otherwise an upgrade would reject the files and start with empty ones."""
     table = (100_000, 131_072, 1_024, 906, 4_096, 69_632, 603_392, 79_104, 610_304, 600)
     assert layout.compute_table_layout(100_000, 600) == ((*table, *(0,) * 6), 59_985_920)
-    assert pipe_layout.compute_rate_limit_file_layout(1_000, RateLimitTiming()) == (
+    assert rate_limit_layout.compute_rate_limit_file_layout(1_000, RateLimitTiming()) == (
         1_000,
         2_048,
         20_544,
@@ -400,9 +407,9 @@ def test_per_second_allowance_returns_gradually_within_a_slot():
 def test_redeclared_pipe_uses_the_latest_parameters():
     pipes = make()
     for limit, algorithm in ((5, ALGORITHM_SLOT_BASED_TAILDROP), (7, ALGORITHM_RED)):
-        assert pipe_view.declare_pipe(pipes, b"p", limit, algorithm, START)
-        assert pipe_view.list_pipes(pipes, START) == [(b"p", algorithm, limit, 0, 0, True)]
-        assert pipe_view.list_pipes(pipes, START, ALGORITHM_TAILDROP) == []
+        assert rate_limit_admin.declare_pipe(pipes, b"p", limit, algorithm, START)
+        assert rate_limit_admin.list_pipes(pipes, START) == [(b"p", algorithm, limit, 0, 0, True)]
+        assert rate_limit_admin.list_pipes(pipes, START, ALGORITHM_TAILDROP) == []
 
 
 def test_dump_lists_the_window_slot_by_slot():
@@ -413,7 +420,7 @@ def test_dump_lists_the_window_slot_by_slot():
                 pipes.check_request(b"p", 99, ALGORITHM_SLOT_BASED_TAILDROP, START - ago)
                 == REQUEST_ADMITTED
             )
-    dump = pipe_view.dump_pipe(pipes, b"p", START)
+    dump = rate_limit_admin.dump_pipe(pipes, b"p", START)
     assert dump is not None
     assert dump.request_counts_by_time_slot == [2, *[0] * 7, 3, 4]
 
@@ -441,15 +448,15 @@ def test_reset_clears_the_count_of_a_pipe():
     ):
         assert pipes.check_request(name, 1, algorithm, START) == REQUEST_ADMITTED
         assert pipes.check_request(name, 1, algorithm, START) == REQUEST_REJECTED
-        assert pipe_view.reset_pipe(pipes, name)
+        assert rate_limit_admin.reset_pipe(pipes, name)
         assert pipes.check_request(name, 1, algorithm, START) == REQUEST_ADMITTED
-    assert not pipe_view.reset_pipe(pipes, b"unknown")
+    assert not rate_limit_admin.reset_pipe(pipes, b"unknown")
 
 
 def test_gains_keep_their_sign_and_fraction():
     pipes = make()
-    pipe_view.set_pid_controller_gains(pipes, PidGains(-25.5, 0.000001, 4.1))
-    assert pipe_view.get_pid_controller_gains(pipes) == PidGains(-25.5, 0.000001, 4.1)
+    rate_limit_admin.set_pid_controller_gains(pipes, PidGains(-25.5, 0.000001, 4.1))
+    assert rate_limit_admin.get_pid_controller_gains(pipes) == PidGains(-25.5, 0.000001, 4.1)
 
 
 def test_algorithms_are_looked_up_by_name():
@@ -467,7 +474,7 @@ def test_algorithms_are_looked_up_by_name():
 
 def accept(pipes: RateLimitTable, node: int, count: int, now: int, incarnation: int = 1) -> bool:
     pipes.find_or_create_pipe(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
-    return pipe_view.store_peer_request_count(pipes, b"p", node, incarnation, count, now)
+    return rate_limit_admin.store_peer_request_count(pipes, b"p", node, incarnation, count, now)
 
 
 @pytest.mark.parametrize(
@@ -480,7 +487,7 @@ def test_peer_counts_count_against_the_limit(algorithm):
     assert sum(pipes.check_request(b"p", 10, algorithm, START) for _ in range(20)) == 5
     assert accept(pipes, 2, 5, START)  # counts are absolute, so this replaces the 4
     assert pipes.check_request(b"p", 10, algorithm, START) == REQUEST_REJECTED
-    dump = pipe_view.dump_pipe(pipes, b"p", START)
+    dump = rate_limit_admin.dump_pipe(pipes, b"p", START)
     assert dump is not None
     assert (dump.snapshot.admitted_count, dump.counts_by_peer) == (5, {2: 5, 3: 1})
     assert dump.request_counts_by_time_slot == (
@@ -502,7 +509,7 @@ def test_a_silent_node_is_forgotten_after_ten_seconds():
         pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START + 10_100)
         == REQUEST_ADMITTED
     )
-    dump = pipe_view.dump_pipe(pipes, b"p", START + 10_100)
+    dump = rate_limit_admin.dump_pipe(pipes, b"p", START + 10_100)
     assert dump is not None
     assert dump.counts_by_peer == {}
 
@@ -524,9 +531,11 @@ def test_pipe_used_only_by_peers_does_not_expire():
     for minutes in range(30, 150, 30):
         now = START + minutes * 60_000
         assert pipes.remove_idle_pipes(now) == 0
-        assert pipe_view.store_peer_request_count(pipes, b"p", 2, 1, 5, now)
+        assert rate_limit_admin.store_peer_request_count(pipes, b"p", 2, 1, 5, now)
     for minutes in (150, 180):
-        assert pipe_view.store_peer_request_count(pipes, b"p", 2, 1, 0, START + minutes * 60_000)
+        assert rate_limit_admin.store_peer_request_count(
+            pipes, b"p", 2, 1, 0, START + minutes * 60_000
+        )
     assert pipes.remove_idle_pipes(START + 181 * 60_000) == 1
 
 
@@ -536,7 +545,7 @@ def test_ninth_peer_is_rejected_until_another_times_out():
         assert accept(pipes, node, 1, START + node * 100, incarnation=5)
     assert not accept(pipes, 99, 1, START + 1_000)
     assert accept(pipes, 99, 1 << 32, START + 10_400)  # node 2 has been silent for too long
-    dump = pipe_view.dump_pipe(pipes, b"p", START + 10_400)
+    dump = rate_limit_admin.dump_pipe(pipes, b"p", START + 10_400)
     assert dump is not None
     assert dump.counts_by_peer == dict.fromkeys(range(4, 10), 1) | {99: 0xFFFF_FFFF}
 
@@ -547,18 +556,18 @@ def test_own_counts_are_absolute_and_exclude_peers():
     for _ in range(3):
         pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START)
         pipes.check_request(b"t", 10, ALGORITHM_TAILDROP, START)
-    assert sorted(pipe_view.local_pipe_counts(pipes, START)) == [(b"p", 3), (b"t", 3)]
-    assert pipe_view.local_pipe_counts(pipes, START + 2_500) == []
+    assert sorted(rate_limit_admin.local_pipe_counts(pipes, START)) == [(b"p", 3), (b"t", 3)]
+    assert rate_limit_admin.local_pipe_counts(pipes, START + 2_500) == []
     pipes = make(timing=TIMING._replace(window_size_ms=9_000))
     pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START)
-    assert pipe_view.local_pipe_counts(pipes, START + 8_900) == [(b"p", 1)], (
+    assert rate_limit_admin.local_pipe_counts(pipes, START + 8_900) == [(b"p", 1)], (
         "the count is kept for the longer window"
     )
 
 
 def test_idle_pipe_is_not_listed_as_busy():
     pipes = make()
-    pipe_view.declare_pipe(pipes, b"quiet", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
+    rate_limit_admin.declare_pipe(pipes, b"quiet", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
     pipes.check_request(b"busy", 5, ALGORITHM_SLOT_BASED_TAILDROP, START)
     assert pipes.active_pipe_offsets(START) == [pipes.find_pipe_offset(b"busy")]
     assert pipes.active_pipe_offsets(START + 60_000) == []
@@ -569,16 +578,18 @@ def test_long_name_is_shortened_identically_on_every_node():
     name = b"caller:" + b"x" * 200
     for pipes in (one, other):
         pipes.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, START)
-    assert pipe_view.local_pipe_counts(one, START) == pipe_view.local_pipe_counts(other, START)
-    [(reported_name, _)] = pipe_view.local_pipe_counts(one, START)
+    assert rate_limit_admin.local_pipe_counts(one, START) == rate_limit_admin.local_pipe_counts(
+        other, START
+    )
+    [(reported_name, _)] = rate_limit_admin.local_pipe_counts(one, START)
     assert reported_name == name[:47] + b"~7a5f6d06de678ce3", (
         "released versions shorten it the same way"
     )
-    assert pipe_view.store_peer_request_count(other, reported_name, 2, 1, 4, START)
+    assert rate_limit_admin.store_peer_request_count(other, reported_name, 2, 1, 4, START)
     assert other.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_REJECTED
 
 
 def test_peer_count_does_not_create_a_pipe():
     pipes = make()
-    assert not pipe_view.store_peer_request_count(pipes, b"theirs", 2, 1, 1, START)
+    assert not rate_limit_admin.store_peer_request_count(pipes, b"theirs", 2, 1, 1, START)
     assert pipes.pipe_count == 0

@@ -12,7 +12,7 @@ import pytest
 from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.shm.arena import hash64
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.group_counts import ProfileCountTracker
+from proxy.shm.profile_counts import ProfileCountTracker
 from proxy.shm.profile_table import DIALOG_COUNT_OFFSET, PROFILE_ENTRY_BYTES, ProfileTable
 from tests.support.shm.processes import crash_points, killed_at, sum_in_parallel
 

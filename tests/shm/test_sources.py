@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.limits.source import parse_source_key
+from proxy.limits.source_keys import parse_source_key
 from proxy.shm.flood_sources import (
     VERDICT_FLAG_TABLE_ENTRY_EVICTED,
     VERDICT_SOURCE_ALLOWED,

@@ -20,7 +20,7 @@ The checks use only the tables and the acknowledged writes, never protocol inter
 
 from __future__ import annotations
 
-from proxy.cluster.tags import SharingTagState
+from proxy.cluster.sharing_tags import SharingTagState
 from tests.simulation.node import EPOCH_WALL_MS, Node
 from tests.simulation.parts import Part, Rank, State, parts_of
 from tests.support.cluster.simulated_trunk import LIMITS

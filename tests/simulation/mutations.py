@@ -10,8 +10,8 @@ from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink, ReplicationReceiver
-from proxy.cluster.tags import SharingTags
-from proxy.dialog.replica import is_dialog_tombstone
+from proxy.cluster.sharing_tags import SharingTags
+from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.errors import RecordVersionForDeltaMissing
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE_FLAG
 from proxy.dialog.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, REPLICATION_VERSION_OFFSET
-from proxy.dialog.outcome import certainty_of_call_answer, certainty_of_call_end
+from proxy.dialog.outcome_certainty import certainty_of_call_answer, certainty_of_call_end
 from proxy.dialog.record import read_dialog_id
-from proxy.dialog.replica import cdr_write_progress, is_dialog_tombstone
+from proxy.dialog.replica_merge import cdr_write_progress, is_dialog_tombstone
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG as BINDING_TOMBSTONE_FLAG
 from proxy.registrar.layout import WILDCARD_CONTACT

@@ -16,7 +16,7 @@ from proxy.api.request import Policy, Request
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
 from proxy.dialog.record import dialog_counter_increment
-from proxy.dialog.replica import DialogCodec
+from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker

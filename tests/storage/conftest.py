@@ -17,7 +17,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.postgresql import PostgreSql
 from loadtests.databases.redis_server import RedisServer
 from loadtests.databases.sql_server import SqlServer
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
 from loadtests.phones.phone import Phone
 from tests.storage.templates import Templates

@@ -15,7 +15,7 @@ from sqlalchemy import Engine, text
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import Phone
 from loadtests.reliability.guessing import PasswordGuesser
 from proxy.sip.digest import compute_all_ha1s

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import build_register
 from workers.runtime.logs import Log

@@ -24,7 +24,7 @@ from loadtests.nodes.api_client import (
 )
 from loadtests.nodes.api_effects import ProvisioningEffectsCheck, write_policy_and_build_settings
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
 from tests.storage.conftest import only_on
 from workers.storage.setup import create_tables

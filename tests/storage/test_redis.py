@@ -13,7 +13,7 @@ import pytest
 from loadtests.databases.redis_server import PASSWORD, RedisServer
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from proxy.errors import SipherdError
 from tests.storage.conftest import MakeNode
 from tests.support.storage.sharing import LOG

@@ -8,7 +8,7 @@ from sqlalchemy import Engine, text
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from proxy.dialog.rows import OPENSIPS_REQUIRED_FLAGS, VARS_COLUMN_PREFIX
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, only_on

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.stored_node import StorageNode
+from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import ReceivedSipMessage, build_register
 from tests.storage.conftest import Rows, only_on

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final, TextIO
 
 import orjson
 
-from proxy.dialog.supersession import call_key_of_cdr, cdr_precedence
+from proxy.dialog.cdr_supersession import call_key_of_cdr, cdr_precedence
 from proxy.errors import SipherdError
 from workers.cli.cdr_reader import (
     PROBLEM_DAMAGED_DATA,

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from proxy.errors import ConfigError, ExitStatus, SipherdError
-from workers.cli.roles import build_child_specs
+from workers.cli.process_roles import build_child_specs
 from workers.runtime.child import ChildProcessSpec, set_process_title
 from workers.settings.file import load_config
 from workers.settings.policy_script import run_script

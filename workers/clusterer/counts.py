@@ -17,15 +17,15 @@ from proxy.dialog.profiles import BUILTIN_PROFILES, GATEWAY_QUOTA_KEY_PREFIX
 from proxy.dialog.record import is_record_well_formed, read_dialog_id, read_dialog_string
 from proxy.errors import ShmError
 from proxy.limits.counters import LIMIT_COUNTS_FROM_PEERS_DROPPED
-from proxy.shm import pipe_view
+from proxy.shm import rate_limit_admin
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.little_endian import get_u16
+from proxy.shm.profile_counts import ProfileCountTracker
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import clusters_sharing_profile_counts
-from workers.settings.contents import CLUSTER_CONTENTS_DIALOGS, CLUSTER_CONTENTS_RATE_LIMITS
+from workers.settings.replicated_data import CLUSTER_CONTENTS_DIALOGS, CLUSTER_CONTENTS_RATE_LIMITS
 
 COUNTS_FROM_PEERS_PER_BATCH: Final = 500  # peer counts applied per iteration, about 2 ms of work
 PROFILED_DIALOGS_PER_SCAN_BATCH: Final = 2_000
@@ -107,7 +107,7 @@ class ClusterCountExchange:
         expires_at = (wall + cluster.profile_and_rate_limit_counts.peer_count_ttl_ms) // 1000
         for node, kind, name, count in updates:
             if kind == COUNT_KIND_RATE_LIMIT:
-                pipe_view.store_peer_request_count(
+                rate_limit_admin.store_peer_request_count(
                     self._rate_limit_table, name, node, _PLACEHOLDER_PEER_START_EPOCH, count, now
                 )
             elif (
@@ -120,7 +120,7 @@ class ClusterCountExchange:
                 )
 
     def _publish_rate_limit_counts(self, now: int) -> None:
-        counts = dict(pipe_view.local_pipe_counts(self._rate_limit_table, now))
+        counts = dict(rate_limit_admin.local_pipe_counts(self._rate_limit_table, now))
         for cluster_id in self._rate_limit_cluster_ids:
             cluster = self._clusters.get(cluster_id)
             if cluster is None:
@@ -146,7 +146,7 @@ class ClusterCountExchange:
             if count := cluster.profile_and_rate_limit_counts.count_from_peer(
                 node, COUNT_KIND_RATE_LIMIT, name, now
             ):
-                pipe_view.store_peer_request_count(
+                rate_limit_admin.store_peer_request_count(
                     self._rate_limit_table, name, node, _PLACEHOLDER_PEER_START_EPOCH, count, now
                 )
 

@@ -27,7 +27,7 @@ from proxy.dialog.record import (
     read_dialog_id,
     read_dialog_string,
 )
-from proxy.dialog.replica import DialogCodec
+from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.limits.counters import (

@@ -13,7 +13,7 @@ import orjson
 from proxy.cluster.cluster import Cluster
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.contents import (
+from workers.settings.replicated_data import (
     OPENSIPS_CAPABILITY_BY_COUNTER_TYPE,
     OPENSIPS_CAPABILITY_BY_TABLE_ID,
 )

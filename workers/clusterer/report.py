@@ -18,7 +18,7 @@ from workers.clusterer.handover import NodeHealthExchange
 from workers.clusterer.saved_state import WRITE_RETRY_DELAY_MS
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.impairments import STATUS_KEY_FOR_HEALTHIER_NODE_ID
-from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
+from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
 _STAT_ID_BY_CLUSTER_LINK_COUNTER: Final = {

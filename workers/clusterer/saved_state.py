@@ -19,7 +19,7 @@ from typing import Any, Final
 import orjson
 
 from workers.runtime.child import ChildProcessContext
-from workers.settings.contents import CLUSTER_CONTENTS_SCRIPT_TABLES, REPLICATED_DATA_KINDS
+from workers.settings.replicated_data import CLUSTER_CONTENTS_SCRIPT_TABLES, REPLICATED_DATA_KINDS
 from workers.tables.shared_files import SHARED_FILE_SPECS
 
 _STATE_FILE_NAME: Final = "cluster.json"

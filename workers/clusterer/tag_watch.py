@@ -16,7 +16,7 @@ from typing import Final
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
-from proxy.cluster.tags import NODE_ID_MASK_IN_TAG_EPOCH, SharingTagState
+from proxy.cluster.sharing_tags import NODE_ID_MASK_IN_TAG_EPOCH, SharingTagState
 from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext

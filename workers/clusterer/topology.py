@@ -12,13 +12,13 @@ from workers.clusterer.anycast_relay import AnycastForwarder
 from workers.clusterer.bus import ClusterBus
 from workers.clusterer.gateway_quotas import GatewayChannelCounters
 from workers.clusterer.nodes import ClusterNode, node_failure_timeout_ms
-from workers.clusterer.replicated import open_replicated_table_store
 from workers.clusterer.saved_state import ClustererSavedState
 from workers.clusterer.store import ReplicatedTableStore
+from workers.clusterer.table_adapters import open_replicated_table_store
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.cluster_rules import build_cluster_protocol_settings, gateway_quota_cluster_id
-from workers.settings.contents import (
+from workers.settings.replicated_data import (
     OPENSIPS_CAPABILITY_BY_TABLE_ID,
     REPLICATED_DATA_KINDS,
     TABLE_IDS_UNKNOWN_TO_V0_1,

@@ -19,8 +19,8 @@ from urllib.parse import parse_qsl
 
 import h11
 
+from workers.control.child_processes import CommandResponseBody, ForkedProcessRunner
 from workers.control.commands import CommandRegistry
-from workers.control.forks import CommandResponseBody, ForkedProcessRunner
 from workers.control.health import current_health, get_health_sources
 from workers.control.http_endpoint import (
     BASIC_CHALLENGE,

@@ -18,9 +18,9 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 import h11
 
-from proxy.limits.source import parse_source_key
+from proxy.limits.source_keys import parse_source_key
+from workers.control.child_processes import CommandResponseBody
 from workers.control.connections import BufferedSocketStream, LimitedConnectionServer
-from workers.control.forks import CommandResponseBody
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint

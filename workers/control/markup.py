@@ -12,7 +12,7 @@ from proxy.shm.event_ring import strip_port
 from proxy.tracing.message_store import TracedMessage
 from workers.control.commands.command import decode_for_json
 from workers.control.event_text import HistoryEventFormatter
-from workers.runtime.day_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, MetricSample
+from workers.runtime.metric_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, MetricSample
 
 STYLESHEET: Final = """
 :root{color-scheme:light dark;--ink:#1d2733;--dim:#5c6b7a;--line:#dde3e9;--paper:#fff;

@@ -41,7 +41,7 @@ from proxy.shm.gateway_table import (
     RESPONSE_TIMEOUTS_COUNTER,
 )
 from proxy.shm.process_table import ProcessTable
-from workers.control.forks import ForkedProcessRunner
+from workers.control.child_processes import ForkedProcessRunner
 from workers.control.health import HealthStatus, current_health, get_health_sources
 from workers.control.http_endpoint import (
     HttpEndpoint,

@@ -18,6 +18,7 @@ import orjson
 
 from proxy.errors import SipherdError, TableFull
 from proxy.limits import counters
+from workers.control.child_processes import CommandResponseBody, ForkedProcessRunner
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import (
@@ -25,7 +26,6 @@ from workers.control.connections import (
     LimitedConnectionServer,
     ReadLimitExceeded,
 )
-from workers.control.forks import CommandResponseBody, ForkedProcessRunner
 from workers.runtime.child import ChildProcessContext
 from workers.system.wakeups import EventfdWakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET

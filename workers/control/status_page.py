@@ -42,7 +42,7 @@ from workers.control.markup import (
     render_table,
 )
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.day_samples import DAY_S, load_metric_samples
+from workers.runtime.metric_samples import DAY_S, load_metric_samples
 from workers.system.version import VERSION
 from workers.tables.runtime_dir import DAILY_STATS_FILE, TRACED_MESSAGES_FILE
 

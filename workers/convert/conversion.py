@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.errors import SipherdError
-from workers.convert.language.idioms import (
+from workers.convert.language.lost_actions import (
     called_functions,
     severity_of_unconverted_route,
 )

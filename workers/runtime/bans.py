@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.limits import counters as counter_ids
-from proxy.limits.source import TrustedNetworks, format_source_key, parse_source_key
+from proxy.limits.source_keys import TrustedNetworks, format_source_key, parse_source_key
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.history import EventKind, HistoryEvent

@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.cluster.destinations import (
+from proxy.cluster.gateway_states import (
     RECORD_KIND_ADMIN_STATE,
     GatewayStateRecord,
     GatewayStateStore,
 )
 from proxy.errors import ShmError, TableFull
-from proxy.gateways.choice import SELECTION_ORDERS_BY_NAME
 from proxy.gateways.gateway import REGISTRATION_FIELDS, Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import Carrier, DynamicRouter, DynamicRoutingRule
+from proxy.gateways.selection import SELECTION_ORDERS_BY_NAME
 from proxy.shm.arena import Arena
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from proxy.sip.uri import Uri, parse_uri

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.node_conditions import CDR_FILE_ERRNO_KEY, read_health_value
+from proxy.shm.node_health import CDR_FILE_ERRNO_KEY, read_health_value
 
 # in the storage process's status: the reasons, by name
 STATUS_KEY_FOR_IMPAIRMENTS: Final = "impairments"

@@ -16,7 +16,7 @@ from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, CALL_PICKUP_IPC_TYP
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.inbox import Inbox
-from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE_TYPE
+from proxy.shm.policy_events import POLICY_EVENT_MESSAGE_TYPE
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.mailbox import push_and_wake

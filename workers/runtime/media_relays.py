@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from proxy.cluster.destinations import RECORD_KIND_ADMIN_STATE, GatewayStateStore
+from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, GatewayStateStore
 from proxy.errors import TableFull
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable

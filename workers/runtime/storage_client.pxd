@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
-from proxy.core.pending cimport AsyncOperation
+from proxy.core.async_operations cimport AsyncOperation
 from workers.runtime.mailbox cimport push_and_wake
 
 @cython.final

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 
 import orjson
 
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.core.pending import AsyncOperation
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE, LOCATION_TABLE_ID
 from proxy.storage.queries import (

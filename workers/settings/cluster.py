@@ -11,8 +11,8 @@ from proxy.cluster.settings import ClusterTimers
 from proxy.errors import ConfigError
 from proxy.limits import bounds
 from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
-from workers.settings.contents import REPLICATED_DATA_KINDS
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
+from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 from workers.settings.text_files import read_text
 from workers.settings.value_types import (
     Endpoint,

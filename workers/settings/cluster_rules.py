@@ -15,7 +15,7 @@ from workers.settings.cluster import (
     ClusterSettings,
     read_cluster_secret_key,
 )
-from workers.settings.contents import (
+from workers.settings.replicated_data import (
     CLUSTER_CONTENTS_DIALOG_PROFILES,
     CLUSTER_CONTENTS_DIALOGS,
     CLUSTER_CONTENTS_LOCATION,

@@ -8,8 +8,8 @@ from proxy.errors import SipherdError
 from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.storage.modes import SQL_ONLY
 from workers.settings import cluster_rules
-from workers.settings.extras import missing_packages_hint
 from workers.settings.gateways import GatewaySettings
+from workers.settings.optional_packages import missing_packages_hint
 from workers.settings.sections import Config
 from workers.settings.stir import stir_errors
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
 from proxy.storage.backends import KeyValueBackend, backend_for_url
-from workers.settings.extras import missing_packages_hint
+from workers.settings.optional_packages import missing_packages_hint
 from workers.settings.text_files import read_text
 
 

@@ -7,7 +7,7 @@ from pydantic import AfterValidator, Field, StrictBool, StrictStr
 
 from proxy.errors import BadMessage
 from proxy.limits import bounds
-from proxy.limits.source import Network
+from proxy.limits.source_keys import Network
 from proxy.sip.uri import parse_uri
 from workers.settings.declaration import SettingUnitAnnotation
 from workers.settings.value_types import (

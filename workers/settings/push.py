@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from pydantic import AfterValidator, Field, StrictStr
 
 from workers.settings.declaration import RELOADABLE
-from workers.settings.extras import missing_packages_hint
+from workers.settings.optional_packages import missing_packages_hint
 from workers.settings.value_types import (
     FilePath,
     SettingsSection,

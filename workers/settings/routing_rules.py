@@ -13,8 +13,8 @@ from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits.algorithms import rate_limit_algorithm_id
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
-from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import Counters
+from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID
 from workers.settings.sections import Config

@@ -9,7 +9,6 @@ from pydantic_core import CoreSchema, core_schema
 from proxy.limits import bounds
 from proxy.storage.modes import NO_DB
 from workers.settings.cluster import ClusterMembershipSettings, ClusterSettings
-from workers.settings.contents import REPLICATED_DATA_KINDS
 from workers.settings.control import ControlSettings
 from workers.settings.gateways import GatewayName, GatewaySetSettings
 from workers.settings.limits import (
@@ -28,6 +27,7 @@ from workers.settings.node import (
 )
 from workers.settings.phones import AuthSettings, LocationSettings, NatSettings, RegistrarSettings
 from workers.settings.push import PushSettings
+from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 from workers.settings.routing import HttpLookupSettings, ResolverSettings, RoutingSettings
 from workers.settings.script_tables import TableName, TableSettings
 from workers.settings.stir import StirSettings

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 from pydantic import AfterValidator, Field, StrictStr
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
-from workers.settings.extras import missing_packages_hint
+from workers.settings.optional_packages import missing_packages_hint
 from workers.settings.value_types import FilePath, Seconds, SettingsSection, WholeSeconds
 
 _FILE_PATH_SETTING_NAMES: Final = ("key", "authorities", "revoked")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.core.pending import AsyncOperation
 from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.stir_shaken.certificates import SignerCertificateCache
 from proxy.features.stir_shaken.feature import StirShaken

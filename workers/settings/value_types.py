@@ -21,7 +21,7 @@ from pydantic import (
     ValidationInfo,
 )
 
-from proxy.limits.source import Network
+from proxy.limits.source_keys import Network
 from workers.settings.database_url import parse_database_url, resolve_secret
 from workers.settings.declaration import SettingUnitAnnotation
 

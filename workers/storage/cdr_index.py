@@ -4,7 +4,7 @@ Several nodes may write a CDR for the same call, and those tables have no column
 The extra table `sipherd_cdr_index` therefore records how to find the row of each recent call.
 
 It also records a precedence value for the CDR, which decides which of two CDRs for one call is kept
-(see proxy/dialog/supersession.py).
+(see proxy/dialog/cdr_supersession.py).
 
 If two nodes insert the same call at the same moment, one transaction violates the index's primary
 key and is retried.
@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 from sqlalchemy import Connection, Table, delete, insert, literal, select
 
-from proxy.dialog.supersession import CdrFields, call_key_of_cdr, cdr_precedence
+from proxy.dialog.cdr_supersession import CdrFields, call_key_of_cdr, cdr_precedence
 from proxy.storage import schema
 
 CDR_INDEX_RETENTION_S: Final = 7 * 86_400

@@ -28,9 +28,9 @@ from proxy.registrar.row_differences import (
     make_known_rows,
 )
 from proxy.registrar.rows import LocationRow
-from proxy.shm.continuity import no_records_lost_since_ms
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
+from proxy.shm.record_loss import no_records_lost_since_ms
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage import statements
 from proxy.versions.hlc import HybridClock

@@ -20,7 +20,7 @@ import orjson
 
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
-from proxy.registrar.replica import BindingsCodec
+from proxy.registrar.replica_merge import BindingsCodec
 from proxy.registrar.rows import BINDING_VERSION_TICKS_PER_SECOND
 
 BINDINGS_CODEC: Final = BindingsCodec()

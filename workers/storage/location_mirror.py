@@ -18,7 +18,7 @@ from proxy.registrar.contact_id import legacy_contact_id
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import OpensipsOnlyFieldsCache
 from proxy.registrar.record import binding_count
-from proxy.registrar.replica import BindingsCodec
+from proxy.registrar.replica_merge import BindingsCodec
 from proxy.registrar.row_differences import (
     COMMIT_OUTCOME_UNKNOWN_SENTINEL,
     NO_KNOWN_ROWS,

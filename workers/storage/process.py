@@ -22,7 +22,7 @@ import orjson
 
 from proxy.limits import counters as counter_ids
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.continuity import mark_no_records_lost_since
+from proxy.shm.record_loss import mark_no_records_lost_since
 from proxy.shm.table import SharedHashTable
 from proxy.shm.table_ids import (
     CHANGE_LOG_READER_ID_FOR_STORAGE,
@@ -46,7 +46,7 @@ from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.impairments import STATUS_KEY_FOR_IMPAIRMENTS
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
-from workers.settings import contents
+from workers.settings import replicated_data
 from workers.settings.sections import Config
 from workers.storage.cdr_tables import CdrTableWriter
 from workers.storage.database import (
@@ -101,7 +101,7 @@ class VirtualIpTakeoverWatcher:
         self._ownership_by_virtual_ip: dict[IpAddress, bool] = {}
         self._address_watcher: NetlinkAddressWatcher | None = None
         if config.storage.mode in MIRRORED_TO_DB_MODES and not config.is_data_kind_replicated(
-            contents.CLUSTER_CONTENTS_LOCATION
+            replicated_data.CLUSTER_CONTENTS_LOCATION
         ):
             with suppress(OSError):  # without netlink, the operator has to run `ul_sync`
                 self._address_watcher = NetlinkAddressWatcher()

@@ -18,7 +18,7 @@ from typing import Final
 from sqlalchemy import delete, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from proxy.shm.continuity import last_shutdown_token_and_time, record_clean_shutdown
+from proxy.shm.record_loss import last_shutdown_token_and_time, record_clean_shutdown
 from proxy.shm.table import SharedHashTable
 from proxy.storage import schema
 from workers.storage.circuit_breaker import DatabaseUnavailable

@@ -6,7 +6,7 @@ from typing import Final
 
 from sqlalchemy import Table, false, literal_column, select
 
-from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, read_health_value
+from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, read_health_value
 from proxy.storage import schema
 from proxy.storage.modes import SQL_ONLY
 from proxy.storage.queries import QueryKind

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import BadMessage
-from proxy.limits.source import TrustedNetworks, source_key_from_sockaddr
+from proxy.limits.source_keys import TrustedNetworks, source_key_from_sockaddr
 from proxy.sip.address import address_with_transport, parse_address
 from proxy.streams import websocket
 from proxy.streams.proxy_protocol import ProxyHeaderError, parse_proxy_header

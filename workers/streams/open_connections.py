@@ -14,7 +14,7 @@ import cython
 from proxy.constants import UDP
 from proxy.errors import BadMessage
 from proxy.limits import counters as counter_ids
-from proxy.limits.source import source_key_from_sockaddr
+from proxy.limits.source_keys import source_key_from_sockaddr
 from proxy.sip.address import (
     Address,
     address_from_sockaddr,

@@ -12,7 +12,7 @@ from pathlib import Path
 from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import SipherdError
 from proxy.limits import counters
-from proxy.limits.source import TrustedNetworks
+from proxy.limits.source_keys import TrustedNetworks
 from proxy.shm.flows import STREAMS_PROCESS_STATE_STOPPED
 from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S
@@ -22,7 +22,7 @@ from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
 from workers.streams.event_loop import ConnectionEventLoop
 from workers.streams.handshake import ConnectionHandshaker
-from workers.streams.tickets import set_session_ticket_key
+from workers.streams.tls_tickets import set_session_ticket_key
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system import memory, priority
 from workers.system.descriptors import raise_open_file_limit

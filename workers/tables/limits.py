@@ -6,11 +6,11 @@ import secrets
 from typing import Final
 
 from proxy.limits.algorithms import rate_limit_algorithm_id
-from proxy.limits.feedback import PidGains
-from proxy.shm import pipe_view
+from proxy.limits.pid_controller import PidGains
+from proxy.shm import rate_limit_admin
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.pipe_layout import RateLimitTiming
-from proxy.shm.pipes import RateLimitTable
+from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_table import RateLimitTable
 from workers.settings.limits import RatelimitSettings
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
@@ -35,7 +35,7 @@ def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
         build_rate_limit_timing(settings),
     )
     pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
-    pipe_view.set_pid_controller_gains(pipes, PidGains())
+    rate_limit_admin.set_pid_controller_gains(pipes, PidGains())
     create_configured_rate_limit_pipes(pipes, context.config)
     return pipes
 
@@ -58,7 +58,7 @@ def create_configured_rate_limit_pipes(pipes: RateLimitTable, config: Config) ->
     settings = config.ratelimit
     for pipe in settings.pipes:
         algorithm = rate_limit_algorithm_id(pipe.algorithm or settings.default_algorithm)
-        pipe_view.declare_pipe(pipes, pipe.name.encode(), pipe.limit, algorithm, 0)
+        rate_limit_admin.declare_pipe(pipes, pipe.name.encode(), pipe.limit, algorithm, 0)
 
 
 def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable | None:

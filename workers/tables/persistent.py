@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.continuity import copy_record_loss_state, init_no_records_lost_since
+from proxy.shm.record_loss import copy_record_loss_state, init_no_records_lost_since
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileOpenContext,

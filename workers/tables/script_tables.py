@@ -10,7 +10,7 @@ import time
 from typing import Final
 
 from proxy.limits.bounds import MAX_BANNED_ADDRESSES
-from proxy.limits.source import TrustedNetworks
+from proxy.limits.source_keys import TrustedNetworks
 from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.table import decode_or_empty_record
 from proxy.shm import table_ids

@@ -19,7 +19,7 @@ from proxy.features.media.bypass import configure_media_bypass
 from proxy.features.media.hooks import install_media
 from proxy.features.media.relays import MediaRelayClient
 from proxy.features.policy_tools.ratelimit import Ratelimit
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.bounds import MAX_PERIODIC_JOBS
@@ -28,7 +28,7 @@ from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
-from proxy.shm.pipes import RateLimitTable
+from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.media_relays import build_media_relay_sets, wrap_media_relays_as_gateways

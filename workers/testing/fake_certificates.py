@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.core.pending import AsyncOperation
 from proxy.features.lookups.http_lookup import HttpLookup, HttpLookupClient, HttpResult
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_URL_PREFIX
 from workers.settings.stir import StirSettings

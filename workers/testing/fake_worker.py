@@ -22,7 +22,7 @@ from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.b2bua.bridges import enable_bridging
+from proxy.features.b2bua.bridge_manager import enable_bridging
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
@@ -32,10 +32,10 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.history import HistoryEvent
 from proxy.shm.location_table import LocationTable
-from proxy.shm.pipe_layout import RateLimitTiming
-from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
+from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.address import Address, address_with_transport, parse_hostport_with_uri_params
 from proxy.sip.message import Message, parse

@@ -35,7 +35,7 @@ import orjson
 from proxy.api.password_source import PolicyPasswordSource
 from proxy.api.policy_tasks import PolicyEventHandlers
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, UDP
-from proxy.core.pending import AsyncOperation
+from proxy.core.async_operations import AsyncOperation
 from proxy.errors import BadMessage, SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
@@ -52,7 +52,7 @@ from proxy.features.lookups.http_lookup import (
 )
 from proxy.features.lookups.sql_query import PolicySqlClient, decode_sql_query
 from proxy.features.lookups.typed_columns import encode_sql_value_with_type
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.bounds import MAX_SQL_ROWS
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.query_cache_table import QueryCacheTable
@@ -69,6 +69,7 @@ from workers.settings.file import load_config
 from workers.settings.routing_rules import build_auth_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
+from workers.testing.bytes_str_mixing import load_policy_with_bytes_str_checks
 from workers.testing.configured import (
     AutoCreatedScriptTables,
     FakeBans,
@@ -86,7 +87,6 @@ from workers.testing.fake_worker import (
     Sent,
     address,
 )
-from workers.testing.mixed_text import load_policy_with_bytes_str_checks
 
 CALLER = "192.0.2.1:5060"
 Headers = Mapping[str, str]

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from proxy.limits.counters import CDR_FAILURES, CDR_WRITTEN
-from proxy.shm.node_conditions import CDR_FILE_ERRNO_KEY, publish_health_value
+from proxy.shm.node_health import CDR_FILE_ERRNO_KEY, publish_health_value
 from workers.runtime.child import ChildProcessContext
 
 _MIN_FREE_DISK_BYTES: Final = 65_536

@@ -9,7 +9,7 @@ from typing import Final
 import orjson
 
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.day_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples
+from workers.runtime.metric_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples
 from workers.tables.runtime_dir import DAILY_STATS_FILE
 
 _SAMPLE_UPDATE_INTERVAL_S: Final = 10

@@ -13,7 +13,7 @@ from typing import Final
 
 import orjson
 
-from proxy.cluster.destinations import (
+from proxy.cluster.gateway_states import (
     RECORD_KIND_GATEWAY_HEALTH,
     RECORD_KIND_SITE_NAME_OF_NODE,
     GatewayStateRecord,

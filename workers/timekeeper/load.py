@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.limits import algorithms, counters
-from proxy.limits.feedback import PidControllerState, pid_state_from_drop_rate, run_pid_step
-from proxy.shm import pipe_view
+from proxy.limits.pid_controller import PidControllerState, pid_state_from_drop_rate, run_pid_step
+from proxy.shm import rate_limit_admin
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
 from workers.system.kernel_sockets import (
@@ -87,7 +87,7 @@ class SystemLoadSampler:
             self._rate_limit_table.remove_idle_pipes(int(now * 1_000))
         if now >= self._next_cpu_sample_at:
             self.has_load_based_rate_limits = any(
-                pipe_view.has_pipe_with_algorithm(self._rate_limit_table, algorithm)
+                rate_limit_admin.has_pipe_with_algorithm(self._rate_limit_table, algorithm)
                 for algorithm in _LOAD_BASED_RATE_LIMIT_ALGORITHMS
             )
             if not self.has_load_based_rate_limits:
@@ -109,7 +109,7 @@ class SystemLoadSampler:
             self._cpu_load = cpu_load_between(self._last_cpu_ticks, ticks)
             self._last_cpu_ticks = ticks
             self.update_feedback_rate_limits(self._cpu_load, int(now * 1_000))
-        pipe_view.store_cpu_and_queue_load(
+        rate_limit_admin.store_cpu_and_queue_load(
             self._rate_limit_table, self._cpu_load, queued_bytes, int(now * 1_000)
         )
 
@@ -118,16 +118,16 @@ class SystemLoadSampler:
 
         One step of a PID controller moves the CPU load towards the pipe's configured limit.
         """
-        gains = pipe_view.get_pid_controller_gains(self._rate_limit_table)
+        gains = rate_limit_admin.get_pid_controller_gains(self._rate_limit_table)
         pid_states: dict[bytes, PidControllerState] = {}
-        for pipe in pipe_view.list_pipes(
+        for pipe in rate_limit_admin.list_pipes(
             self._rate_limit_table, now_ms, algorithms.ALGORITHM_CPU_FEEDBACK
         ):
             state = self._pid_controller_states.get(pipe.name) or pid_state_from_drop_rate(
                 gains, pipe.drop_rate
             )
             rate, pid_states[pipe.name] = run_pid_step(gains, pipe.limit / 100, load, state)
-            pipe_view.set_drop_rate(self._rate_limit_table, pipe.name, rate)
+            rate_limit_admin.set_drop_rate(self._rate_limit_table, pipe.name, rate)
         self._pid_controller_states = pid_states
 
 

@@ -17,7 +17,7 @@ from functools import partial
 from math import ceil
 from typing import Final
 
-from proxy.cluster import destinations
+from proxy.cluster import gateway_states
 from proxy.errors import LockTimeout
 from proxy.limits import counters
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
@@ -32,7 +32,7 @@ from proxy.storage.modes import MIRRORED_TO_DB_MODES
 from proxy.storage.status import deletions_written_up_to_version
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.periodic_loop import run_periodic_loop
-from workers.settings.contents import (
+from workers.settings.replicated_data import (
     CLUSTER_CONTENTS_GATEWAY_STATES,
     CLUSTER_CONTENTS_SCRIPT_TABLES,
 )
@@ -170,7 +170,7 @@ class TableSweeper:
         tables = self._process_context.tables
         cutoff = self._version_received_by_all_nodes(CLUSTER_CONTENTS_GATEWAY_STATES)
         try:
-            destinations.sweep_tombstones(tables.gateway_states, now_wall, cutoff)
+            gateway_states.sweep_tombstones(tables.gateway_states, now_wall, cutoff)
         except LockTimeout:  # the next sweep finds them again
             self._counters.add(counters.LOCK_TIMEOUTS)
 

@@ -18,7 +18,7 @@ from proxy.dialog.cdr_fields import CallDetailRecord
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import ANSWERED_MS_OFFSET
 from proxy.dialog.record import is_record_well_formed
-from proxy.dialog.replica import is_dialog_tombstone
+from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED
@@ -28,8 +28,8 @@ from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RE
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.little_endian import get_u64
 from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
+from proxy.shm.policy_events import read_events_handled_by_policy
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
-from proxy.shm.wanted_events import read_events_handled_by_policy
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
 from workers.timekeeper.event_files import open_event_file

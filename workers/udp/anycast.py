@@ -13,7 +13,7 @@ it ends an INVITE before a callee has responded, because they may have received 
 responses.
 
 A request with digest credentials goes to the node that issued the nonce, which tracks the nonce's
-use. Any node can handle the other in-dialog requests (proxy/dialog/replica.py).
+use. Any node can handle the other in-dialog requests (proxy/dialog/replica_merge.py).
 
 Any other request may be forwarded by several nodes. Its recipient sends all responses to the Via of
 the first copy that it received. A node that gets a duplicate response therefore passes it to the

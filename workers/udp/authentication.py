@@ -15,8 +15,8 @@ from typing import Any, Final
 import orjson
 
 from proxy.api.password_source import PolicyPasswordSource
+from proxy.core.async_operations import AsyncOperation, TimedOutResult
 from proxy.core.context import WorkerContext
-from proxy.core.pending import AsyncOperation, TimedOutResult
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
@@ -30,7 +30,7 @@ from proxy.features.auth.user_queries import (
     ColumnValue,
 )
 from proxy.features.policy_tools.dialplan import Dialplan
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.shared_row_lists import DatabaseRow, pack_row_chunk, unpack_rows
 from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner

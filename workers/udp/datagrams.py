@@ -12,7 +12,7 @@ import struct
 from contextlib import suppress
 from typing import Any, Final
 
-from proxy.limits.source import source_key_from_sockaddr
+from proxy.limits.source_keys import source_key_from_sockaddr
 from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.flood_guard import FloodGuard
 from proxy.sip.address import Address, parse_address

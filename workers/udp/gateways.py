@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.cluster.destinations import GatewayStateStore
+from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.gateway_sets import Gateways

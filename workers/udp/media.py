@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from proxy.cluster.destinations import GatewayStateStore
+from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
 from proxy.features.media.anchoring import MediaAnchor

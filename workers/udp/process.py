@@ -33,11 +33,11 @@ from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.location_table import LocationTable
-from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, publish_health_value
+from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, publish_health_value
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
+from proxy.shm.policy_events import publish_events_handled_by_policy
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
-from proxy.shm.wanted_events import publish_events_handled_by_policy
 from proxy.shm.worker_table import WorkerCommand
 from proxy.storage.modes import SQL_ONLY, SYNCHRONOUS_WRITE_MODES
 from proxy.storage.rejected_writes import RejectedWritesCache

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from proxy.api.worker import configure_for_policy
 from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.ratelimit import Ratelimit
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.limits.counters import DATAGRAMS_FROM_BANNED_SOURCES, SOURCES_EVICTED_FROM_FLOOD_TABLE
 from proxy.shm.flood_guard import FloodGuard
@@ -31,8 +31,8 @@ from workers.settings.routing_rules import (
 from workers.settings.stir_rules import apply_stir_settings
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.authentication import apply_auth_settings
+from workers.udp.ip_routes import create_listener_selector
 from workers.udp.overload import build_overload_rules
-from workers.udp.routes import create_listener_selector
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext

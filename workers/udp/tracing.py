@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from proxy.tracing.selection import TraceSelector
 from proxy.tracing.traces import decode_traces
 from workers.runtime.internal_messages import InternalMessage
-from workers.udp.tap import TraceTap
+from workers.udp.trace_tap import TraceTap
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext

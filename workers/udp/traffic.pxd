@@ -1,6 +1,6 @@
 cimport cython
 from proxy.shm.process_table cimport Counters
-from workers.udp.tap cimport TraceTap
+from workers.udp.trace_tap cimport TraceTap
 
 ctypedef const unsigned char *Bytes
 

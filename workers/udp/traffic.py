@@ -13,7 +13,7 @@ from proxy.limits import measures
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
 from proxy.transaction.layer import Transaction
-from workers.udp.tap import TraceTap
+from workers.udp.trace_tap import TraceTap
 
 _RECEIVED_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_RECEIVED
 _SENT_REQUEST_COUNTERS_BASE = measures.BASE_COLUMN_OF_REQUESTS_SENT

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
-from proxy.dialog.supersession import call_key_of_cdr, cdr_precedence
+from proxy.dialog.cdr_supersession import call_key_of_cdr, cdr_precedence
 
 _RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.

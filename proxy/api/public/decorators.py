@@ -21,7 +21,7 @@ from proxy.api.public.reply import Reply
 from proxy.api.public.request import Request
 from proxy.api.public.server import Server
 from proxy.api.public.values import Branch
-from proxy.shm.wanted_events import EVENT_NAMES
+from proxy.shm.policy_events import EVENT_NAMES
 
 # the name of the list in a module's namespace
 HANDLER_LIST_GLOBAL_NAME: Final = "__sipherd_handlers__"

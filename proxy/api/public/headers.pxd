@@ -1,7 +1,7 @@
 cimport cython
 from proxy.api.public.values cimport decode_text, encode_text, header_line
 from proxy.core.header_changes cimport HeaderChanges
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.reply cimport Reply
 from proxy.sip.headers cimport split_commas
 from proxy.sip.message cimport Message

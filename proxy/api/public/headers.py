@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import cython
 
 from proxy.api.public.values import decode_text, encode_text, header_line
+from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges, header_name_key
-from proxy.core.relay import ForwardingState
 from proxy.core.reply import Reply
 from proxy.sip.header_ids import header_id
 from proxy.sip.headers import split_commas

@@ -3,7 +3,7 @@ from proxy.api.public.headers cimport create_headers_view
 from proxy.api.public.values cimport decode_text, encode_text, wrap_address, wrap_target
 from proxy.constants cimport reason_phrase
 from proxy.core.context cimport WorkerContext
-from proxy.core.pending cimport AsyncOperation
+from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.reply cimport Reply as InternalReply
 from proxy.core.request cimport ServerRequest
 from proxy.core.runner cimport PolicyRunner

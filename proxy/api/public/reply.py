@@ -22,7 +22,7 @@ from proxy.api.public.values import (
     wrap_target,
 )
 from proxy.constants import reason_phrase
-from proxy.core.pending import AsyncOperation
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.reply import Reply as InternalReply
 from proxy.core.request import ServerRequest
 from proxy.core.runner import PolicyRunner

@@ -16,7 +16,7 @@ from proxy.api.request cimport Request as InternalRequest
 from proxy.api.request cimport try_authenticate_fast
 from proxy.api.slots cimport known
 from proxy.core.default_target cimport default_target
-from proxy.core.outcome cimport RelayOutcome
+from proxy.core.relay_outcome cimport RelayOutcome
 from proxy.features.gateways.failover cimport relay_to as relay_to_gateways
 from proxy.registrar.lookup cimport Target as InternalTarget
 from proxy.sip.grammar cimport as_text

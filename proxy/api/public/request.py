@@ -33,10 +33,10 @@ from proxy.api.public.values import (
 )
 from proxy.api.request import Request as InternalRequest
 from proxy.api.request import follow_if_redirected, try_authenticate_fast
-from proxy.core.outcome import RelayOutcome
 from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
+from proxy.core.relay_outcome import RelayOutcome
 from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow

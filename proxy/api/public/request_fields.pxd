@@ -13,7 +13,7 @@ from proxy.api.public.values cimport (
     wrap_user,
 )
 from proxy.api.request cimport has_identity_headers
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.targets cimport target_for_request_uri
 from proxy.features.auth.sender cimport needs_authentication
 from proxy.features.gateways.gateway_sets cimport find_source_gateway

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import cython
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges, header_name_key
-from proxy.core.relay import ForwardingState
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import (
     AUTHORIZATION,

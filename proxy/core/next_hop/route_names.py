@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.next_hop.locate import NextHop, NextHopResult, next_hop
-from proxy.core.pending import AsyncOperation
 from proxy.errors import NextHopUnreachable
 from proxy.registrar.domains import is_ip_address
 from proxy.sip.headers import parse_name_addr

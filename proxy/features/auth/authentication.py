@@ -27,7 +27,7 @@ from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits import bounds
 from proxy.limits.counters import (
     AUTH_ACCEPTED,

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication
 

@@ -2,7 +2,7 @@ cimport cython
 from proxy.features.auth.result_cache cimport CachedUserQueryResult, UserCache
 from proxy.features.auth.user_queries cimport UserQuery
 from proxy.core.context cimport WorkerContext
-from proxy.core.pending cimport AsyncOperation
+from proxy.core.async_operations cimport AsyncOperation
 
 cdef double USER_DB_LOOKUP_TIMEOUT_SECONDS, _QUERY_PAUSE_WHILE_DB_DOWN_S
 cdef int _MAX_WAITERS_PER_QUERY, _MAX_FORCED_REFRESHES_PER_S, USER_QUERY_RETRY_INTERVAL_S

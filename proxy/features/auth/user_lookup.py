@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation, TimedOutResult
 from proxy.core.context import WorkerContext
-from proxy.core.pending import TIMED_OUT, AsyncOperation, TimedOutResult
 from proxy.features.auth.result_cache import (
     RESULT_FOUND,
     RESULT_NOT_FOUND,

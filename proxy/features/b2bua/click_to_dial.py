@@ -29,8 +29,8 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.transitions import storable_sdp
 from proxy.features.b2bua.attended_transfer import inactive_sdp
+from proxy.features.b2bua.bridge_manager import BridgeManager
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg, with_header_values
-from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.messages import dummy_request_for_media_relay
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
 from proxy.features.b2bua.transfer import WATCHDOG_TIMER_ID, Transfer

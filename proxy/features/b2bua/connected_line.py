@@ -7,7 +7,7 @@ outside caller, or reject a number that does not belong to the trunk.
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
-from proxy.core.relay import ANONYMOUS_FROM
+from proxy.core.forwarding import ANONYMOUS_FROM
 from proxy.dialog.bridge import CallPartyReference, is_party_present
 from proxy.dialog.bridged import bridged_dialog
 from proxy.dialog.decoded import DialogRecord, Leg

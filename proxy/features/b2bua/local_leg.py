@@ -46,7 +46,7 @@ from proxy.transaction.matching import server_transaction_key
 from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
-    from proxy.core.relay import ForwardingState
+    from proxy.core.forwarding import ForwardingState
     from proxy.features.b2bua.bridged_calls import BridgedCalls
 
 _METHODS_REJECTED_BY_LOCAL_UAS: Final = ("REFER", "SUBSCRIBE")

@@ -48,7 +48,7 @@ from proxy.sip.uri import parse_uri, uri_with
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
-    from proxy.features.b2bua.bridges import BridgeManager
+    from proxy.features.b2bua.bridge_manager import BridgeManager
 
 _STATUS_BUSY_HERE: Final = 486
 _REDIRECT_ON_CALLEE_HANG_UP_LABEL: Final = b"on_hang_up"  # recorded instead of the transferor

@@ -12,8 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.core.pending import AsyncOperation
 from proxy.core.privacy import strip_identity_headers
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
@@ -47,9 +47,9 @@ from proxy.features.b2bua.attended_transfer import (
     find_consultation_call,
     inactive_sdp,
 )
+from proxy.features.b2bua.bridge_manager import BridgeManager
 from proxy.features.b2bua.bridged_calls import current_callee_tag
 from proxy.features.b2bua.bridged_media import has_media_relay, parse_stored_address
-from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.offer_answer import reusable_sdp_offer
 from proxy.features.b2bua.refer import (

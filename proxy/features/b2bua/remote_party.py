@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState

@@ -21,8 +21,8 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
 from proxy.features.auth.authentication import Authentication
+from proxy.features.b2bua.bridge_manager import BridgeManager
 from proxy.features.b2bua.bridged_media import parse_stored_address
-from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
 from proxy.features.b2bua.refer import decode_billed_user, find_leg_of_call_endpoint
 from proxy.features.b2bua.refer_handler import prepare_call_to_transfer_target

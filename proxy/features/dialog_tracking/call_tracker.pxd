@@ -27,7 +27,7 @@ from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchOwner
 from proxy.core.header_changes cimport HeaderChanges, contact_uri_set_by_policy
 from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, asks_for_identity_privacy
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.loop_detection cimport via_branch_before_spiral
 from proxy.core.context cimport WorkerContext
 from proxy.shm.named_values cimport encode_pairs

@@ -15,12 +15,12 @@ from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch, BranchOwner
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import response_with_cseq
+from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
 from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import via_branch_before_spiral
 from proxy.core.privacy import asks_for_identity_privacy, has_privacy_header, is_anonymous_uri
 from proxy.core.reject_reasons import record_branch_failure
-from proxy.core.relay import ForwardingState
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.dialog import Dialog

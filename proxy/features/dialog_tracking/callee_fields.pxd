@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.reject_reasons cimport gateway_cdr_fields
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.toll_fraud.protected cimport ProtectedAddresses
 from proxy.registrar.domains cimport Domains

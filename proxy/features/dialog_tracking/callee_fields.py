@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
-from proxy.core.relay import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.protected import ProtectedAddresses

@@ -7,7 +7,7 @@ from proxy.shm.packed cimport get_u32, put_u32
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.cseq cimport response_with_cseq
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.sip.message cimport Message, parse
 
 cdef int CSEQ

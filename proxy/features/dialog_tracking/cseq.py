@@ -17,7 +17,7 @@ from proxy.core.cseq import (
     read_cseq_offset,
     response_with_cseq,
 )
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.layout import (

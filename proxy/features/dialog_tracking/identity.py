@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_trusted
-from proxy.core.relay import ForwardingState
 from proxy.dialog.bridge import CallPartyReference, read_extension_field
 from proxy.dialog.dialog import Dialog
 from proxy.shm.named_values import decode_pairs, encode_pairs

@@ -13,7 +13,7 @@ from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.dialog.fields import has_profile
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.dialog.record import is_record_well_formed
-from proxy.dialog.record_wait import RecentlySeenMessages
+from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.limits.counters import REQUESTS_DROPPED
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.rules cimport parse_dialog_flag_letters
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker

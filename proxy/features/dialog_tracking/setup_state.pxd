@@ -3,7 +3,7 @@ cimport cython
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
 from proxy.core.reject_reasons cimport gateway_cdr_fields
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.fields cimport read_extension_field_value

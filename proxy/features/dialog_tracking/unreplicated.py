@@ -16,11 +16,11 @@ from proxy.core.hooks import Feature
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import LEG_STATE_OFFSET
+from proxy.dialog.placeholder import placeholder_dialog
 from proxy.dialog.record import dialog_key
-from proxy.dialog.record_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
+from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
 from proxy.dialog.states import DialogState
 from proxy.dialog.transitions import copy_updated_for_missed_2xx
-from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.features.dialog_tracking.cseq import (
     store_cseq_offset_of_initial_invite,
     translate_in_dialog_request_cseq,
@@ -34,7 +34,7 @@ from proxy.sip.uri import parse_uri
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
-    from proxy.core.relay import ForwardingState
+    from proxy.core.forwarding import ForwardingState
     from proxy.dialog.dialog import Dialog
     from proxy.dialog.store import DialogStore
     from proxy.dialog.tracker import DialogTracker

@@ -8,8 +8,8 @@ from typing import Final
 
 from proxy.core.privacy import is_anonymous_uri
 from proxy.errors import BadMessage
-from proxy.gateways.choice import ORDER_AS_LISTED, ORDER_BY_WEIGHT
 from proxy.gateways.gateway import Gateway, GatewaySet
+from proxy.gateways.selection import ORDER_AS_LISTED, ORDER_BY_WEIGHT
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message

@@ -2,17 +2,17 @@ cimport cython
 
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
-from proxy.core.pending cimport AsyncOperation
+from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.core.relay cimport ForwardingState
-from proxy.core.outcome cimport RelayOutcome
+from proxy.core.forwarding cimport ForwardingState
+from proxy.core.relay_outcome cimport RelayOutcome
 from proxy.features.gateways.affinity cimport has_user_affinity
 from proxy.features.gateways.channels cimport acquire_channel, release_channel
 from proxy.features.gateways.gateway_sets cimport FailoverTimeouts
 from proxy.features.gateways.gateway_sets cimport Gateways as InstalledGateways
 from proxy.features.gateways.results cimport record_gateway_result
 from proxy.features.gateways.trunk_auth cimport TrunkAuthentication, is_challenged
-from proxy.gateways.choice cimport GatewaySelector
+from proxy.gateways.selection cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.gateways.health cimport record_trial_call
 from proxy.registrar.lookup cimport Target

@@ -12,14 +12,14 @@ from typing import Any
 import cython
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
+from proxy.core.async_operations import AsyncOperation, rounded_timeout_s
 from proxy.core.branch import Branch
 from proxy.core.branch_states import FINAL_RESPONSE_RECEIVED
 from proxy.core.fork import Fork
-from proxy.core.outcome import RelayOutcome
-from proxy.core.pending import AsyncOperation, rounded_timeout_s
 from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, RECORDED_MISSING_AWAITS
 from proxy.core.proxy_request import ProxyRequest
+from proxy.core.relay_outcome import RelayOutcome
 from proxy.dialog.rejection_sources import REJECTED_NO_GATEWAY
 from proxy.features.gateways.affinity import has_user_affinity, sending_user
 from proxy.features.gateways.channels import (

@@ -4,7 +4,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.gateways.affinity cimport DigestChallengeAffinity
-from proxy.gateways.choice cimport GatewaySelector
+from proxy.gateways.selection cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.gateways.sources cimport GatewaySourceIndex
 from proxy.shm.gateway_table cimport GatewayTable

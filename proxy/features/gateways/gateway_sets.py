@@ -14,9 +14,9 @@ from proxy.features.gateways.affinity import DigestChallengeAffinity
 from proxy.features.gateways.channels import active_call_count
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
 from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_uri_host
-from proxy.gateways.choice import ORDER_BY_FREE_CAPACITY, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.routes import DynamicRouter, Routes
+from proxy.gateways.selection import ORDER_BY_FREE_CAPACITY, GatewaySelector
 from proxy.gateways.sources import GatewaySourceIndex
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.address import Address

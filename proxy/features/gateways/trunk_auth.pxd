@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.core.branch cimport Branch
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.gateways.gateway cimport Gateway
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message

@@ -15,8 +15,8 @@ from proxy.core.branch import Branch, replace_response_with_503
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import increase_cseq
 from proxy.core.fork import Fork, ForkOwner
+from proxy.core.forwarding import ForwardingState
 from proxy.core.policy_errors import should_log_nth_error
-from proxy.core.relay import ForwardingState
 from proxy.core.targets import target_for_request_uri
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord

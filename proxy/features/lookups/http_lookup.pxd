@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.pending cimport AsyncOperation, RunningAsyncOperations
+from proxy.core.async_operations cimport AsyncOperation, RunningAsyncOperations
 
 cdef class HttpLookup(AsyncOperation):
     cdef HttpLookupClient client

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from proxy.core.pending import TIMED_OUT, AsyncOperation, RunningAsyncOperations
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation, RunningAsyncOperations
 from proxy.limits.bounds import MAX_HTTP_REQUEST_BODY_BYTES, MAX_SIP_URI_BYTES
 from proxy.limits.counters import POLICY_HTTP_FAILURES, POLICY_HTTP_REQUESTS
 from proxy.shm.process_table import Counters

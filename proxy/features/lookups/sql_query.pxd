@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.pending cimport AsyncOperation
+from proxy.core.async_operations cimport AsyncOperation
 
 cdef class PendingSqlWrite(AsyncOperation):
     cdef PolicySqlClient client

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
-from proxy.core.pending import TIMED_OUT, AsyncOperation
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.limits.bounds import (
     MAX_SQL_PARAM_BYTES,
     MAX_SQL_PARAMS,

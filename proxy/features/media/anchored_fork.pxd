@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.branch cimport Branch
 from proxy.core.fork cimport Fork
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.media.anchoring cimport load_media_session
 from proxy.features.media.profiles cimport is_websocket

@@ -12,7 +12,7 @@ from functools import partial
 from proxy.core.branch import Branch
 from proxy.core.branch_states import RESOLVING_DNS
 from proxy.core.fork import Fork
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
 from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor, load_media_session

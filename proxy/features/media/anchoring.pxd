@@ -7,7 +7,7 @@ from proxy.features.media.profiles cimport media_profile_options
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
 from proxy.features.media.relays cimport MediaRelayClient
 from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
-from proxy.gateways.choice cimport GatewaySelector
+from proxy.gateways.selection cimport GatewaySelector
 from proxy.shm.packed cimport get_u32, get_u64, mutable_copy, put_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message

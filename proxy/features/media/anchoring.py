@@ -39,7 +39,7 @@ from proxy.features.media.quality import (
 )
 from proxy.features.media.relays import MediaRelayClient, NgResponse, ignore_response
 from proxy.features.media.session import MediaSession, decode_media_session, sender_receiver_tags
-from proxy.gateways.choice import GatewaySelector
+from proxy.gateways.selection import GatewaySelector
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO, SDPS_FAILED_ON_ALL_MEDIA_RELAYS
 from proxy.sip.address import Address
 from proxy.sip.message import Message

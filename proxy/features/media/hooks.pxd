@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.media.anchored_fork cimport create_anchored_fork
 from proxy.features.media.stateless_sdp cimport rewrite_stateless_sdp

@@ -8,8 +8,8 @@ from typing import Any
 import cython
 
 from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
-from proxy.core.relay import ForwardingState
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
 from proxy.features.media.anchored_fork import create_anchored_fork
 from proxy.features.media.anchoring import MediaAnchor

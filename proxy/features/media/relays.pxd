@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.features.media.bencode cimport add_bencoded, bencode_loads
-from proxy.gateways.choice cimport GatewaySelector
+from proxy.gateways.selection cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.bytes_builder cimport BytesBuilder

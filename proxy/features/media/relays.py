@@ -14,8 +14,8 @@ from typing import Any, Final
 from proxy.core.context import WorkerContext
 from proxy.features.media.bencode import BencodeValue, add_bencoded, bencode_loads
 from proxy.gateways import health
-from proxy.gateways.choice import ORDER_BY_WEIGHT, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
+from proxy.gateways.selection import ORDER_BY_WEIGHT, GatewaySelector
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.limits.counters import (
     MEDIA_RELAY_COMMANDS_DROPPED,

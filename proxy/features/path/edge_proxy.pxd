@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.hooks cimport Feature
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.registrar.lookup cimport Target, target_for
 
 cdef class EdgeProxy(Feature):

@@ -24,9 +24,9 @@ from contextlib import suppress
 from typing import Final
 
 from proxy.core.branch import STATUS_FLOW_FAILED
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
-from proxy.core.relay import ForwardingState
 from proxy.core.signing.flow_token import flow_token, nat_address_from_flow_tokens
 from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected

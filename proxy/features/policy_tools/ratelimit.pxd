@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.core.context cimport WorkerContext
-from proxy.shm.pipes cimport RateLimitTable
+from proxy.shm.rate_limit_table cimport RateLimitTable
 from proxy.shm.process_table cimport Counters
 
 cdef int REQUESTS_OVER_RATE_LIMIT, RATE_LIMIT_TABLE_FULL_ERRORS, _VERDICT_ADMITTED

@@ -8,8 +8,8 @@ from proxy.core.context import WorkerContext
 from proxy.limits import algorithms, bounds
 from proxy.limits.algorithms import ALGORITHM_IDS_BY_NAME
 from proxy.limits.counters import RATE_LIMIT_TABLE_FULL_ERRORS, REQUESTS_OVER_RATE_LIMIT
-from proxy.shm.pipes import RateLimitTable
 from proxy.shm.process_table import Counters
+from proxy.shm.rate_limit_table import RateLimitTable
 
 _VERDICT_ADMITTED = 1
 _VERDICT_TABLE_FULL = 2

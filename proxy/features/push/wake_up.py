@@ -40,11 +40,11 @@ from proxy.sip.uri import parse_uri
 from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
+    from proxy.core.async_operations import AsyncOperation
     from proxy.core.branch import Branch
     from proxy.core.context import WorkerContext
     from proxy.core.fork import Fork
-    from proxy.core.pending import AsyncOperation
-    from proxy.core.relay import ForwardingState
+    from proxy.core.forwarding import ForwardingState
     from proxy.sip.message import Message
 
 _PUSH_EVENT_BY_METHOD: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from proxy.core.fork import Fork
-from proxy.core.outcome import RelayOutcome
+from proxy.core.relay_outcome import RelayOutcome
 from proxy.dialog.decoded import DialogRecord
 from proxy.errors import BadMessage
 from proxy.features.media.anchored_fork import AnchoredFork

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from proxy.core.pending import AsyncOperation
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.stir_shaken.verdict import (

@@ -6,10 +6,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
-from proxy.core.relay import ForwardingState
 from proxy.features.stir_shaken.numbers import calling_number
 from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID_PATTERN
 from proxy.features.stir_shaken.signing import AuthenticationService

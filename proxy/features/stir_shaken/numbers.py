@@ -6,7 +6,7 @@ import re
 from typing import Final
 from urllib.parse import unquote
 
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.errors import BadMessage
 from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY, TO
 from proxy.sip.headers import parse_name_addr, split_commas

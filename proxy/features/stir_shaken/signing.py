@@ -9,8 +9,8 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import NamedTuple
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.relay import ForwardingState
 from proxy.features.stir_shaken.numbers import (
     called_number,
     calling_number,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.relay import ForwardingState
 from proxy.features.stir_shaken.certificates import SignerCertificate, SignerCertificateCache
 from proxy.features.stir_shaken.numbers import called_number, number_in_uri
 from proxy.features.stir_shaken.passport import (

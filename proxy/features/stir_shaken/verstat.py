@@ -7,8 +7,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.relay import ForwardingState
 from proxy.features.stir_shaken.numbers import (
     ASSERTED_IDENTITY_HEADER_NAME,
     asserted_identities,

@@ -33,7 +33,7 @@ from proxy.transaction.timers import TimerOwner
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.core.fork import Fork
-    from proxy.core.relay import ForwardingState
+    from proxy.core.forwarding import ForwardingState
 
 _DUMMY_CONTACT_FOR_STORED_REQUESTS: Final = b"waiting"  # dummy contact of every row
 ROWS_PER_SCAN_BATCH: Final = 500  # rows per scan step

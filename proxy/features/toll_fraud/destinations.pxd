@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.record cimport read_dialog_string, read_leg_string
 from proxy.features.toll_fraud.protected cimport ProtectedAddresses, canonical_address_host

@@ -19,8 +19,8 @@ import cython
 
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
-from proxy.core.relay import ForwardingState
 from proxy.core.signing.flow_token import callee_contact_token
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog

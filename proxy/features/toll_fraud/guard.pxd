@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.hooks cimport Feature
 from proxy.core.local_names cimport ServerIdentity
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.core.request cimport ServerRequest
 from proxy.features.toll_fraud.destinations cimport (
     is_destination_allowed, trusted_party_route_params,

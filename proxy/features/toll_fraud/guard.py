@@ -9,10 +9,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
-from proxy.core.relay import ForwardingState
 from proxy.core.request import ServerRequest
-from proxy.dialog.record_wait import MessagesAwaitingDialogReplication
+from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication
 from proxy.features.toll_fraud.destinations import (
     denial_status,
     is_destination_allowed,

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.relay import ForwardingState
 from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.rejection_sources import REJECTED_FORBIDDEN_REFER
 from proxy.features.auth.authentication import Authentication

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.dialog.ended_call import user_at_host
 from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD, EventKind, HistoryEvent
 

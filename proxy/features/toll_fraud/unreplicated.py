@@ -3,14 +3,14 @@ has been replicated to it.
 
 This concerns REFERs, and re-INVITEs to a gateway. Their Request-URI may contain a phone number.
 Without the record, that looks like an attempt to dial a new call, and the request would be denied
-(destinations.py). The request therefore first waits for the record (record_wait.py).
+(destinations.py). The request therefore first waits for the record (replication_wait.py).
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.core.targets import target_for_request_uri
 from proxy.dialog.layout import LEG_DESTINATION_INDEX
 from proxy.dialog.record import dialog_key, read_leg_string

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport TopologyFilter
-from proxy.core.relay cimport ForwardingState
+from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
 from proxy.features.topology_hiding.outgoing cimport build_hidden_request
 from proxy.features.topology_hiding.requests cimport unhide_request

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import TopologyFilter
-from proxy.core.relay import ForwardingState
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.features.topology_hiding.b2bua_tags import with_internal_dialog_ids

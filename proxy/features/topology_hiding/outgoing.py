@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import cython
 
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.core.signing.encryption import encrypt_token
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (

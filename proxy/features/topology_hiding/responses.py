@@ -46,7 +46,7 @@ if not cython.compiled:
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
-    from proxy.core.relay import ForwardingState
+    from proxy.core.forwarding import ForwardingState
 
 
 def unhide_response(

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from proxy.cluster.tags import NODE_ID_BITS_IN_TAG_EPOCH
+from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH
 from proxy.core.client_request import STATUS_UNREACHABLE, UacRequest, ignore_status
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import party_address_after_reconnect
@@ -48,7 +48,7 @@ from proxy.dialog.local_requests import (
     routing_to_party,
 )
 from proxy.dialog.record import read_dialog_id
-from proxy.dialog.record_wait import RecentlySeenMessages
+from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.dialog.session_timers import active_session_timers, restart_session_timer
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version

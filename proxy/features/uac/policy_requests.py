@@ -12,14 +12,14 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.core.client_request import STATUS_TIMEOUT, RequestBuilder, UacRequest
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import filter_reachable_targets
-from proxy.core.pending import TIMED_OUT, AsyncOperation
 from proxy.core.targets import is_secure_target
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN, MAX_FORWARDS
 from proxy.errors import BadMessage
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.destinations import may_originate_request_to_binding
 from proxy.limits.bounds import MAX_POLICY_GENERATED_REQUEST_BYTES
 from proxy.limits.counters import REQUESTS_ORIGINATED_BY_POLICY

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from proxy.api.request import Request
-from proxy.core.pending import AsyncOperation, RunningAsyncOperations
-from proxy.core.relay import ForwardingState
+from proxy.core.async_operations import AsyncOperation, RunningAsyncOperations
+from proxy.core.forwarding import ForwardingState
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.limits.bounds import MAX_PENDING_POLICY_LOOKUPS
 from proxy.limits.overload import (

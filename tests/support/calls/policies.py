@@ -3,7 +3,7 @@
 from functools import partial
 
 from proxy.api.request import Policy, Request
-from proxy.core.outcome import RelayOutcome
+from proxy.core.relay_outcome import RelayOutcome
 from proxy.registrar.lookup import target_for
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri

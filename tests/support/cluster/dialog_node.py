@@ -8,7 +8,7 @@ from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import dialog_key
-from proxy.dialog.replica import is_dialog_tombstone
+from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
 from proxy.dialog.sweep import DialogSweep

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from proxy.core.pending import TIMED_OUT, AsyncOperation
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from proxy.errors import ConfigError, SipherdError
-from workers.cli.roles import build_child_specs
+from workers.cli.process_roles import build_child_specs
 from workers.cli.start import run_supervisor
 from workers.runtime.child import ChildProcessContext
 from workers.settings.file import load_config

@@ -10,7 +10,7 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import Message, Ping, Request, TextMessage
 
 from loadtests.phones.phone import Phone
-from loadtests.phones.streaming import insecure_tls_context
+from loadtests.phones.tcp_tls_phones import insecure_tls_context
 from proxy.streams.framing import SipStreamFramer
 
 

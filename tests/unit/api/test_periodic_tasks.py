@@ -6,7 +6,7 @@ import pytest
 
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.errors import ConfigError
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from tests.support.shm.processes import killed_at

@@ -9,9 +9,9 @@ import pytest
 
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.api.server import PolicyBackgroundTask, Server, every
-from proxy.core.pending import AsyncOperation
+from proxy.core.async_operations import AsyncOperation
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from tests.support.calls import policies

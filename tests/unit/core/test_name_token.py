@@ -3,7 +3,7 @@
 import pytest
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
-from proxy.core.signing.name_token import (
+from proxy.core.signing.from_to_token import (
     contact_with_host,
     decode_from_to_token,
     encode_from_to_token,

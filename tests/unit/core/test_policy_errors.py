@@ -20,7 +20,7 @@ from proxy.core.policy_errors import (
 from proxy.features.gateways.failover import Gateways
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.policy_tools.ratelimit import Ratelimit
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.bounds import MAX_DISTINCT_POLICY_ERRORS
 from proxy.registrar.lookup import target_for
 from proxy.shm.shared_cluster_state import SharedClusterState

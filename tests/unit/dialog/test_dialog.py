@@ -25,11 +25,12 @@ from proxy.dialog.deadlines import (
 )
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.placeholder import placeholder_dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.dialog.removal import is_dialog_removable
-from proxy.dialog.replica import is_dialog_tombstone
+from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.dialog.route_set import has_contact_uri
 from proxy.dialog.rules import DialogTrackingSettings, parse_dialog_flag_letters
 from proxy.dialog.session_timers import SessionTimer, encode_session_timers
@@ -46,7 +47,6 @@ from proxy.dialog.store import COMMIT_RETRY_BATCH_SIZE, MAX_QUEUED_COMMIT_RETRIE
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import storable_sdp
-from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import PolicyAborted, TableFull, UnknownDialogProfile
 from proxy.features.dialog_tracking.early_legs import end_early_dialogs_of_callee

@@ -18,7 +18,7 @@ from proxy.dialog.decoded import (
 )
 from proxy.dialog.fields import copy_with_extension_field, read_extension_field_value
 from proxy.dialog.record import copy_with_dialog_string
-from proxy.dialog.replica import make_dialog_tombstone
+from proxy.dialog.replica_merge import make_dialog_tombstone
 from proxy.errors import CorruptRecord
 from tests.support.calls.call_messages import invite, response
 from tests.support.cluster.dialog_node import KEY, Node

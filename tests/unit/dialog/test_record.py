@@ -33,7 +33,7 @@ from proxy.dialog.record import (
     read_leg_string,
 )
 from proxy.dialog.record_checks import is_valid_dialog_record
-from proxy.dialog.replica import DialogCodec, make_dialog_tombstone
+from proxy.dialog.replica_merge import DialogCodec, make_dialog_tombstone
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
 from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value

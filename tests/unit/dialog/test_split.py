@@ -10,19 +10,19 @@ import pytest
 
 from proxy.dialog import layout
 from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.cdr_supersession import cdr_precedence
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.replica import is_dialog_tombstone
+from proxy.dialog.placeholder import placeholder_dialog
+from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.dialog.store import DialogStore
-from proxy.dialog.supersession import cdr_precedence
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
-from proxy.dialog.unreplicated import placeholder_dialog
-from proxy.shm.continuity import mark_no_records_lost_since
+from proxy.shm.record_loss import mark_no_records_lost_since
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
     PEERS_RESYNC_PENDING,

@@ -11,13 +11,6 @@ from proxy.limits.algorithms import (
     ALGORITHM_SLOT_BASED_TAILDROP,
     rate_limit_algorithm_id,
 )
-from proxy.limits.feedback import (
-    DROP_RATE_100_PERCENT,
-    PidControllerState,
-    PidGains,
-    pid_state_from_drop_rate,
-    run_pid_step,
-)
 from proxy.limits.overload import (
     REQUEST_KIND_COUNT,
     REQUEST_KIND_ESTABLISHED_CALL,
@@ -32,6 +25,13 @@ from proxy.limits.overload import (
     LoadShedder,
     OverloadRules,
     load_shedding_hash,
+)
+from proxy.limits.pid_controller import (
+    DROP_RATE_100_PERCENT,
+    PidControllerState,
+    PidGains,
+    pid_state_from_drop_rate,
+    run_pid_step,
 )
 from proxy.limits.rates import is_sampled, sliding_window_count
 

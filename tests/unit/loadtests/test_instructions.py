@@ -86,8 +86,8 @@ def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path,
 @pytest.mark.compiled
 @pytest.mark.parametrize("mode", ["refresh", "call"])
 def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
-    from loadtests.nodes import counted_streams
-    from loadtests.nodes.counted_worker import ValgrindInstructionCounter
+    from loadtests.nodes import tcp_tls_benchmark
+    from loadtests.nodes.worker_benchmark import ValgrindInstructionCounter
 
     counts: list[int] = []
     monkeypatch.setattr(
@@ -95,11 +95,11 @@ def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
         "send_request_to_valgrind",
         lambda _, request: counts.append(request),
     )
-    for loop in (counted_streams.worker_loop, counted_streams.event_loop):
+    for loop in (tcp_tls_benchmark.worker_loop, tcp_tls_benchmark.event_loop):
         monkeypatch.setattr(loop, "time", loop.time)  # the simulation replaces the clock
-    world = counted_streams.TcpTlsBenchmark(tmp_path, TCP, 2)
+    world = tcp_tls_benchmark.TcpTlsBenchmark(tmp_path, TCP, 2)
     try:
-        counted_streams.run_batches(world, mode, 1)
+        tcp_tls_benchmark.run_batches(world, mode, 1)
     finally:
         world.close()
     assert counts[-1] == ValgrindInstructionCounter.STOP_INSTRUMENTATION_REQUEST

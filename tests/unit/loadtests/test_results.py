@@ -7,7 +7,7 @@ from importlib.util import find_spec
 import pytest
 
 from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline, percentile
-from loadtests.results.samples import (
+from loadtests.results.resource_samples import (
     ResourceSample,
     growth_in_second_half_of_run,
     least_squares_growth,

@@ -9,7 +9,7 @@ from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
 from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN_FIELD, TOMBSTONE_FLAG
 from proxy.registrar.lookup import lookup
-from proxy.registrar.replica import BindingsCodec, binding_merge_key
+from proxy.registrar.replica_merge import BindingsCodec, binding_merge_key
 from proxy.registrar.tombstones import binding_key, make_binding_tombstone
 from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.versions.hlc import HybridClock

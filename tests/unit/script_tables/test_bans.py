@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ipaddress import ip_network
 
-from proxy.limits.source import TrustedNetworks, parse_source_key
+from proxy.limits.source_keys import TrustedNetworks, parse_source_key
 from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.record import PerNodeValue, ScriptTableRecord, encode_script_table_record
 from proxy.shm.flood_sources import FloodSourceTable

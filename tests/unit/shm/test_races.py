@@ -32,7 +32,6 @@ from proxy.shm.event_ring import EventRing
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import FlowTable
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
@@ -40,10 +39,11 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_REPLAYED, NonceTable
 from proxy.shm.outbox import EventOutbox, UndeliveredEvent
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
-from proxy.shm.pipe_layout import RateLimitTiming
-from proxy.shm.pipes import REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
+from proxy.shm.profile_counts import ProfileCountTracker
 from proxy.shm.profile_table import ProfileTable
+from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_table import REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
 from proxy.shm.repair import check_hash_table_consistency, reclaim_leaked_slots
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_row_lists import SharedRowLists

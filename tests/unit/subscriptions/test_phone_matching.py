@@ -9,7 +9,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.lookup import lookup
 from proxy.shm.location_table import LocationTable
-from proxy.subscriptions.documents import presence_state
+from proxy.subscriptions.notify_bodies import presence_state
 from proxy.subscriptions.user_calls import (
     UserRoleInCall,
     is_leg_to_registered_phone_of_user,

@@ -14,8 +14,8 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import SUBSCRIPTIONS_TABLE_ID
 from proxy.subscriptions.subscriptions import Subscriptions, subscription_id, subscription_keys
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.replicated import BindingsReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
+from workers.clusterer.table_adapters import BindingsReplicationAdapter
 
 NOW = 1_700_000_000
 AOR = b"103@example.com"

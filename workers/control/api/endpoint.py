@@ -20,8 +20,8 @@ from sqlalchemy.engine import make_url
 from workers.control.api.handler import RequestHandler
 from workers.control.api.openapi import JSON_CONTENT_TYPE, PROBLEM_CONTENT_TYPE, build_document
 from workers.control.api.requests import BASE_PATH, ResolvedApiPath, resolve_api_path
+from workers.control.child_processes import ForkedProcessRunner
 from workers.control.commands import CommandRegistry
-from workers.control.forks import ForkedProcessRunner
 from workers.control.http_commands import HttpCommandEndpoint, RpcHandler
 from workers.control.http_endpoint import (
     MAX_BODY_BYTES,

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from proxy.cluster.destinations import RECORD_KIND_GATEWAY_HEALTH, GatewayStateStore
+from proxy.cluster.gateway_states import RECORD_KIND_GATEWAY_HEALTH, GatewayStateStore
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota
 from proxy.errors import TableFull
 from proxy.features.gateways.registration import REGISTRATION_STATE_NAMES

@@ -6,9 +6,9 @@ import fnmatch
 from typing import Any
 
 from proxy.limits import algorithms
-from proxy.limits.feedback import PidGains
-from proxy.limits.source import format_source_key, parse_source_key
-from proxy.shm import pipe_view
+from proxy.limits.pid_controller import PidGains
+from proxy.limits.source_keys import format_source_key, parse_source_key
+from proxy.shm import rate_limit_admin
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
@@ -40,10 +40,10 @@ class LimitCommands(CommandGroup):
         """List the rate limit pipes: all, one, or those that match `filter` or do not match
         `filter_out` (patterns such as trunk*).
         """
-        pipes = pipe_view.list_pipes(self._pipes, monotonic_ms())
+        pipes = rate_limit_admin.list_pipes(self._pipes, monotonic_ms())
         drop_rate = max((item.drop_rate for item in pipes), default=0) / 100
         if pipe:
-            dump = pipe_view.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
+            dump = rate_limit_admin.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
             if dump is None:
                 raise CommandError(NOT_FOUND, "Pipe Not Found")
             return {"Pipe": _format_pipe(dump.snapshot), "drop_rate": drop_rate}
@@ -58,7 +58,7 @@ class LimitCommands(CommandGroup):
     @command
     def rl_dump_pipe(self, pipe: str) -> dict[str, Any]:
         """Show a pipe with its sliding window and the counters of the other nodes."""
-        dump = pipe_view.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
+        dump = rate_limit_admin.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
         if dump is None:
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         result: dict[str, Any] = {}
@@ -87,7 +87,7 @@ class LimitCommands(CommandGroup):
     @command
     def rl_reset_pipe(self, pipe: str) -> str:
         """Reset a pipe's counter to zero."""
-        if not pipe_view.reset_pipe(self._pipes, _encode_pipe_name(pipe)):
+        if not rate_limit_admin.reset_pipe(self._pipes, _encode_pipe_name(pipe)):
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         return "OK"
 
@@ -101,14 +101,14 @@ class LimitCommands(CommandGroup):
             raise CommandError(INVALID_PARAMS, "Invalid params: gains must be numbers") from None
         if not all(-_MAX_PID_CONTROLLER_GAIN <= gain <= _MAX_PID_CONTROLLER_GAIN for gain in gains):
             raise CommandError(INVALID_PARAMS, "Invalid params: gains are too large")
-        pipe_view.set_pid_controller_gains(self._pipes, gains)
+        rate_limit_admin.set_pid_controller_gains(self._pipes, gains)
         return "OK"
 
     @runs_in_control_process
     @command
     def rl_get_pid(self) -> dict[str, float]:
         """Show the PID controller gains of FEEDBACK pipes."""
-        return pipe_view.get_pid_controller_gains(self._pipes)._asdict()
+        return rate_limit_admin.get_pid_controller_gains(self._pipes)._asdict()
 
     @command
     def pike_list(self) -> dict[str, list[str]]:
@@ -137,7 +137,7 @@ def _encode_pipe_name(pipe: str) -> bytes:
     return pipe.encode("utf-8", "surrogateescape")
 
 
-def _format_pipe(pipe: pipe_view.RateLimitPipeSnapshot) -> dict[str, Any]:
+def _format_pipe(pipe: rate_limit_admin.RateLimitPipeSnapshot) -> dict[str, Any]:
     return {
         "id": decode_for_json(pipe.name),
         "algorithm": algorithms.ALGORITHM_NAMES[pipe.algorithm],

@@ -20,7 +20,7 @@ from workers.convert.language.assignments import (
     emit_lookup_with_outputs,
 )
 from workers.convert.language.flow_state import RequestFact
-from workers.convert.language.idioms import find_unconverted_actions, is_called_conditionally
+from workers.convert.language.lost_actions import find_unconverted_actions, is_called_conditionally
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.outcomes import ScriptReaction, script_reaction_to_result
 from workers.convert.language.scope import (

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from workers.convert.language.idioms import called_functions
+from workers.convert.language.lost_actions import called_functions
 from workers.convert.language.scope import TranslationScope
 from workers.convert.runtime.messages import split_rtpengine_flags
 from workers.convert.script.grammar import BinaryOperation, Call, Expression, IfStatement, Statement

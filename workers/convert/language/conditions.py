@@ -12,7 +12,7 @@ from workers.convert.functions.access import IS_AUTHENTICATED_EXPRESSION
 from workers.convert.functions.messages import set_script_wide_flag
 from workers.convert.language.expressions import USE_SEPARATE_CONDITION_HINT
 from workers.convert.language.flow_state import UNREACHABLE_CODE_STATE, FlowState, RequestFact
-from workers.convert.language.idioms import (
+from workers.convert.language.lost_actions import (
     called_functions,
     conversion_modes_of_calls,
     find_unconverted_actions,

@@ -6,7 +6,7 @@ from enum import Enum
 from typing import Final
 
 from workers.convert.language.arguments import argument_text
-from workers.convert.language.idioms import (
+from workers.convert.language.lost_actions import (
     called_functions,
     conversion_modes_of_calls,
     walk_statements,

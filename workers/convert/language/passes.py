@@ -8,7 +8,7 @@ from typing import Final
 
 from workers.convert.language.conditions import DEFAULT_UNREACHABLE_CODE_REASON
 from workers.convert.language.flow_state import ACK_ARRIVAL_STATE, REQUEST_ARRIVAL_STATE, FlowState
-from workers.convert.language.idioms import called_functions, first_argument
+from workers.convert.language.lost_actions import called_functions, first_argument
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,

@@ -28,7 +28,7 @@ from workers.convert.language.flow_state import (
     FlowState,
     RequestFact,
 )
-from workers.convert.language.idioms import find_unconverted_actions
+from workers.convert.language.lost_actions import find_unconverted_actions
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import sipherd
-from proxy.shm.wanted_events import EVENT_NAMES
+from proxy.shm.policy_events import EVENT_NAMES
 from tests.support.decorated_policies import REFERENCE_POLICY, write_policy
 from workers.settings import webhook
 

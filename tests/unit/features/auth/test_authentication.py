@@ -9,7 +9,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.features.auth.nonce import DigestNonceIssuer
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.registrar.lookup import target_for
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.core.pending import TIMED_OUT, AsyncOperation
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND

@@ -9,7 +9,7 @@ import pytest
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
 from proxy.dialog.record import dialog_counter_increment
-from proxy.dialog.replica import DialogCodec
+from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.limits.bounds import MAX_DIALOG_LEGS

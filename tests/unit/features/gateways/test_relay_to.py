@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from proxy.features.gateways.failover import Gateways
-from proxy.gateways.choice import ORDER_AS_LISTED
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet, gateway_dialog_profile_value
+from proxy.gateways.selection import ORDER_AS_LISTED
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
     CALLS_ANSWERED_COUNTER,

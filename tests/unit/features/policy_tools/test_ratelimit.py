@@ -12,7 +12,7 @@ from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
 from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP, rate_limit_algorithm_id
 from proxy.limits.bounds import MAX_RATE_LIMIT_REQUEST_COUNT
-from proxy.shm import pipe_view
+from proxy.shm import rate_limit_admin
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
 
@@ -69,7 +69,7 @@ def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", algorithm="FEEDBACK"))
     world.declared_rate_limits["trunk"] = RateLimitPipeConfig(1, ALGORITHM_SLOT_BASED_TAILDROP)
     assert statuses(world, 1) == [200]
-    (pipe,) = pipe_view.list_pipes(world.rate_limit_table, 0)
+    (pipe,) = rate_limit_admin.list_pipes(world.rate_limit_table, 0)
     assert (pipe.limit, pipe.algorithm) == (1, rate_limit_algorithm_id("FEEDBACK"))
 
 
@@ -115,7 +115,7 @@ def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
 def test_full_pipe_table_rejects_and_is_counted(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("new", 5, "SBT"))
     for number in range(world.rate_limit_table.capacity):
-        assert pipe_view.declare_pipe(
+        assert rate_limit_admin.declare_pipe(
             world.rate_limit_table, b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, 0
         )
     assert statuses(world, 2) == [503, 503]

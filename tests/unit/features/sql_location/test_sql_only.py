@@ -8,7 +8,7 @@ import pytest
 
 from proxy.api.request import Policy, Request
 from proxy.constants import reason_phrase
-from proxy.core.pending import TIMED_OUT, AsyncOperation
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus

@@ -8,7 +8,7 @@ from proxy.api.server import PolicyBackgroundTask
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.client_request import UacRequest
 from proxy.core.local_names import ServerIdentity
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.uac.policy_requests import PolicyRequestSpec, validate_request_spec
 from proxy.limits.bounds import MAX_POLICY_GENERATED_REQUEST_BYTES
 from proxy.registrar.lookup import lookup

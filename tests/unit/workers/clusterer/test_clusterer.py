@@ -66,15 +66,15 @@ from workers.clusterer.gateway_quotas import (
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import MAX_STORED_COMMAND_RESULTS
 from workers.clusterer.process import ClustererProcess
-from workers.clusterer.replicated import (
-    create_dialog_adapter,
-    create_script_table_adapter,
-    open_replicated_table_store,
-)
 from workers.clusterer.report import (
     PEER_DISCOVERY_GRACE_MS,
     REPEATED_WARNING_INTERVAL_MS,
     ClusterStatusReporter,
+)
+from workers.clusterer.table_adapters import (
+    create_dialog_adapter,
+    create_script_table_adapter,
+    open_replicated_table_store,
 )
 from workers.clusterer.topology import ClusterTopology
 from workers.control.commands import CommandRegistry
@@ -86,7 +86,10 @@ from workers.runtime.anycast_messages import (
 )
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE, REPLICATED_DATA_KINDS
+from workers.settings.replicated_data import (
+    OPENSIPS_CAPABILITY_BY_COUNTER_TYPE,
+    REPLICATED_DATA_KINDS,
+)
 from workers.settings.storage import DialogSettings
 from workers.tables.cluster import CLUSTER_STATUS_BYTES
 

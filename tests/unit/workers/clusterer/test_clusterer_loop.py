@@ -55,8 +55,8 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.settings.cluster import ClusterMembershipSettings
-from workers.settings.contents import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 from workers.settings.registrar_rules import build_registrar_rules
+from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.system.wakeups import ChangeReaderWaker

@@ -11,7 +11,7 @@ from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_location_record
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from tests.support.workers.changed_settings import with_setting
-from workers.clusterer.replicated import open_replicated_table_store
+from workers.clusterer.table_adapters import open_replicated_table_store
 
 AOR = b"alice@example.com"
 

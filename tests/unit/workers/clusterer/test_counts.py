@@ -16,10 +16,10 @@ from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_TAILDROP
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.pipe_layout import RateLimitTiming
-from proxy.shm.pipes import REQUEST_ADMITTED, RateLimitTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
+from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_table import REQUEST_ADMITTED, RateLimitTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from workers.clusterer.counts import ClusterCountExchange

@@ -27,8 +27,8 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.cluster.dialog_node import ALL, KEY, WALL_MS, Node
-from workers.clusterer.replicated import BindingsReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
+from workers.clusterer.table_adapters import BindingsReplicationAdapter
 
 
 class Pair:

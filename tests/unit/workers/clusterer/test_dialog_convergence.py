@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import FLAG_CDR_WRITTEN
-from proxy.dialog.outcome import compare_outcome_certainty
+from proxy.dialog.outcome_certainty import compare_outcome_certainty
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
 from proxy.errors import PolicyAborted

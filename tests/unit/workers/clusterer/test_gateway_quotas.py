@@ -14,7 +14,7 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.cluster.destinations import (
+from proxy.cluster.gateway_states import (
     RECORD_KIND_ADMIN_STATE,
     RECORD_KIND_SITE_NAME_OF_NODE,
     GatewayStateStore,

@@ -15,8 +15,8 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from tests.unit.workers.clusterer.two_nodes import Pair
-from workers.clusterer.replicated import BindingsReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
+from workers.clusterer.table_adapters import BindingsReplicationAdapter
 
 A, B = b"<sip:alice@198.51.100.7>", b"<sip:alice@198.51.100.8>"
 C = b"<sip:alice@198.51.100.9>"

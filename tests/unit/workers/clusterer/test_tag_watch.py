@@ -10,7 +10,7 @@ import pytest
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.settings import ClusterTimers
-from proxy.cluster.tags import SharingTagState
+from proxy.cluster.sharing_tags import SharingTagState
 from proxy.shm import layout
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster

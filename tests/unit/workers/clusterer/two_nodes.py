@@ -21,8 +21,8 @@ from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.replicated import BindingsReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
+from workers.clusterer.table_adapters import BindingsReplicationAdapter
 
 WALL = 1_700_000_000_000
 DOMAIN = b"example.com"

@@ -24,6 +24,7 @@ from proxy.shm.worker_table import WorkerCommand
 from proxy.versions.hlc import version_timestamp_ms
 from tests.support.workers.changed_settings import with_setting
 from workers.control import process as control
+from workers.control.child_processes import MAX_FORKED_PROCESSES
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import (
     CommandError,
@@ -31,7 +32,6 @@ from workers.control.commands.command import (
     invoke_command,
     runs_in_control_process,
 )
-from workers.control.forks import MAX_FORKED_PROCESSES
 from workers.control.metrics import MetricsEndpoint
 from workers.control.process import JsonRpcServer
 from workers.control.statistics import read_private_memory_stats
@@ -483,7 +483,7 @@ def test_fork_runs_niced_and_leaks_nothing(context, lines, monkeypatch):
     )
     is_inline = [b":%d," % os.getpid() in handle_line(endpoint, line) for line in requests]
     assert is_inline == [True, False, False], "a long or batched request is handled in a fork"
-    monkeypatch.setattr("workers.control.forks.FORKED_PROCESS_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("workers.control.child_processes.FORKED_PROCESS_TIMEOUT_S", 0.0)
     error = orjson.loads(handle_line(endpoint, rpc_request("hang", 1) + b" " * 80 + b"\t"))["error"]
     assert error["message"] == "Internal error: timed out"
     assert re.search("command failed asked=.*hang.* error=.*timed out", lines[-1])

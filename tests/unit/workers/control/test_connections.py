@@ -17,11 +17,12 @@ import pytest
 
 from proxy.constants import TCP
 from proxy.errors import SipherdError
-from proxy.limits.source import parse_source_key
+from proxy.limits.source_keys import parse_source_key
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import STREAMS_PROCESS_STATE_STOPPED
 from tests.support.streams.loop_harness import harness
 from tests.support.workers.changed_settings import with_setting
+from workers.control.child_processes import ForkedProcessRunner
 from workers.control.client import ServerNotResponding, send_command
 from workers.control.commands.command import runs_in_control_process
 from workers.control.connections import (
@@ -30,7 +31,6 @@ from workers.control.connections import (
     ReadLimitExceeded,
     accept_without_fd_leak,
 )
-from workers.control.forks import ForkedProcessRunner
 from workers.control.process import MAX_JSON_RPC_LINE_BYTES, JsonRpcServer
 from workers.runtime.logs import Log
 from workers.settings.value_types import Endpoint

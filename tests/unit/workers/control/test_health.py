@@ -26,7 +26,7 @@ from proxy.dialog.record import dialog_counter_increment
 from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
-from proxy.limits.source import parse_source_key
+from proxy.limits.source_keys import parse_source_key
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE_FIELD, IS_DISABLED_FIELD
 from proxy.shm.policy_counters import PolicyCounters
 from proxy.shm.shared_byte_string import SharedByteString
@@ -36,10 +36,10 @@ from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.control_client import ADDRESS, UNUSED_PID, raw_http_response, run_cli
 from workers.cli import quick_commands
 from workers.control import health, metrics
+from workers.control.child_processes import ForkedProcessRunner
 from workers.control.client import ServerNotResponding, ServerNotRunning, send_command
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
-from workers.control.forks import ForkedProcessRunner
 from workers.control.health import (
     FIRST_WORKER_PROCESS_TABLE_ROW,
     HealthCheckInputs,

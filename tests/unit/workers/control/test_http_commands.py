@@ -16,9 +16,9 @@ from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import is_readable
 from tests.support.workers.control_client import ADDRESS, raw_http_response
 from workers.control import http_endpoint
+from workers.control.child_processes import ForkedProcessRunner
 from workers.control.commands import CommandRegistry
 from workers.control.connections import BufferedSocketStream
-from workers.control.forks import ForkedProcessRunner
 from workers.control.http_commands import HttpCommandEndpoint
 from workers.settings.control import ControlSettings
 from workers.settings.value_types import Endpoint
@@ -255,7 +255,7 @@ def test_form_post_redirects_back_and_page_failure_is_reported(context, monkeypa
         b"The status page is unavailable: the process that ran the command crashed.\n",
     )
     monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: signal.pause())
-    monkeypatch.setattr("workers.control.forks.FORKED_PROCESS_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("workers.control.child_processes.FORKED_PROCESS_TIMEOUT_S", 0.0)
     assert http_request(context, "GET /", {}) == (
         500,
         b"The status page is unavailable: timed out.\n",

@@ -52,7 +52,7 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables import record as script_record
-from proxy.shm import gateway_table, pipe_view, table_ids
+from proxy.shm import gateway_table, rate_limit_admin, table_ids
 from proxy.shm.changes import ENTRY_RECORD_CHANGED, MAX_RING_READERS
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.history import EventKind, HistoryEvent
@@ -302,7 +302,7 @@ def make_gateways(context: ChildProcessContext) -> None:
         pipes.check_request(b"trunk1", 10, ALGORITHM_SLOT_BASED_TAILDROP, now_ms - ago_ms)
         pipes.check_request(b"calls", 5, ALGORITHM_TAILDROP, now_ms)
     for node in (3, 2):
-        pipe_view.store_peer_request_count(pipes, b"trunk1", node, 1, 2 * node, now_ms)
+        rate_limit_admin.store_peer_request_count(pipes, b"trunk1", node, 1, 2 * node, now_ms)
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
         assert create_ban_manager(context).ban(host, 60)
     # Two nodes have started the same counter, each with its own expiry.

@@ -34,7 +34,7 @@ from workers.control.markup import (
 )
 from workers.control.number_matching import matches_phone_number, normalize_phone_number
 from workers.control.status_page import StatusPage, run_button_action
-from workers.runtime.day_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples
+from workers.runtime.metric_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, load_metric_samples
 from workers.settings.sections import Config
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 from workers.timekeeper.daily_metrics import DailyMetricsSampler

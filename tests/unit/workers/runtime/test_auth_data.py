@@ -12,13 +12,13 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.core.pending import TIMED_OUT, AsyncOperation
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.core.registry import FeatureRegistry
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, UserCache
 from proxy.features.auth.user_queries import subscriber_cache_key
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.sip.address import parse_address
 from proxy.storage.queries import QueryKind, QueryStatus

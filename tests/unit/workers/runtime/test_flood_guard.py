@@ -12,7 +12,7 @@ import pytest
 
 from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP
-from proxy.limits.source import TrustedNetworks, format_source_key, parse_source_key
+from proxy.limits.source_keys import TrustedNetworks, format_source_key, parse_source_key
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.flood_guard import FloodGuard
@@ -23,7 +23,7 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.sip.address import Address
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.replicated import create_script_table_adapter
+from workers.clusterer.table_adapters import create_script_table_adapter
 from workers.control.commands import CommandRegistry
 from workers.runtime.bans import SourceBanManager, create_ban_manager
 from workers.runtime.logs import Log

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from proxy.cluster.destinations import RECORD_KIND_ADMIN_STATE, GatewayStateStore
+from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, GatewayStateStore
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from proxy.versions.hlc import HybridClock, version_timestamp_ms

@@ -17,7 +17,7 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
 from proxy.limits.counters import CONNECTIONS_OPENED, TLS_CERTIFICATE_DAYS_LEFT
-from proxy.limits.source import parse_source_key
+from proxy.limits.source_keys import parse_source_key
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import (

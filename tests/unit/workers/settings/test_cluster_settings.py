@@ -16,7 +16,7 @@ from workers.settings.cluster_rules import (
     find_cluster_config_warnings,
     gateway_quota_cluster_id,
 )
-from workers.settings.contents import REPLICATED_DATA_KINDS, TABLE_IDS_UNKNOWN_TO_V0_1
+from workers.settings.replicated_data import REPLICATED_DATA_KINDS, TABLE_IDS_UNKNOWN_TO_V0_1
 
 NODE = '[node]\nid = 1\nsecret = "0123456789abcdef"\n[cluster]\n'
 PEER = 'peers = { 2 = "tcp://127.0.0.2:6100" }\n'

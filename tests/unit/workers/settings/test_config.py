@@ -12,8 +12,8 @@ import pytest
 from proxy.errors import ConfigError, SipherdError
 from tests.support.workers.config_files import config_errors, load_config_text
 from workers.cli import start
-from workers.cli.roles import build_child_specs
-from workers.settings import extras
+from workers.cli.process_roles import build_child_specs
+from workers.settings import optional_packages
 from workers.settings.file import load_config
 from workers.settings.node import ListenSettings
 from workers.settings.push import PushSettings
@@ -203,9 +203,11 @@ def test_number_of_reported_errors_is_not_limited(tmp_path):
 
 
 def test_all_missing_packages_are_named():
-    hint = extras.missing_packages_hint("redis", json="Json", nobody_has_this="One", nor_this="Two")
+    hint = optional_packages.missing_packages_hint(
+        "redis", json="Json", nobody_has_this="One", nor_this="Two"
+    )
     assert hint.startswith("needs the packages One and Two: ")
-    assert extras.missing_packages_hint("redis", json="Json") == ""
+    assert optional_packages.missing_packages_hint("redis", json="Json") == ""
 
 
 @pytest.mark.parametrize(
@@ -481,7 +483,7 @@ def test_http_features_enable_lookups_process(tmp_path, monkeypatch, text):
     file = tmp_path / "s.toml"
     file.write_text(f"\n{text}")
     assert "lookups" in [spec.role for spec in build_child_specs(load_config(file))]
-    monkeypatch.setattr(extras, "find_spec", lambda name: None)
+    monkeypatch.setattr(optional_packages, "find_spec", lambda name: None)
     with pytest.raises(ConfigError) as caught:
         load_config(file)
     (error,) = caught.value.errors
@@ -495,7 +497,7 @@ def test_push_credentials_require_their_packages(tmp_path, monkeypatch):
         ({"aiohttp"}, '2: [push] google_account "/dev/null" needs the packages httpx2 and PyJWT'),
         ({"httpx2", "jwt"}, "1: [push] needs the package aiohttp"),
     ):
-        monkeypatch.setattr(extras, "find_spec", dict.fromkeys(installed, True).get)
+        monkeypatch.setattr(optional_packages, "find_spec", dict.fromkeys(installed, True).get)
         assert [error.startswith(expected) for error in config_errors(tmp_path, text)] == [True]
 
 

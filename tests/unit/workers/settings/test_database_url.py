@@ -6,7 +6,7 @@ from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import make_url
 
 from proxy.errors import ConfigError
-from workers.settings import extras
+from workers.settings import optional_packages
 from workers.settings.database_url import parse_database_url, resolve_secret
 from workers.settings.file import load_config
 
@@ -77,7 +77,7 @@ def test_url_may_come_from_file_or_environment(tmp_path, monkeypatch):
     [("mysql://u@h/db", "mysqlclient", "mysql"), ("redis://h", "redis", "redis")],
 )
 def test_missing_driver_error_says_how_to_install_it(tmp_path, monkeypatch, url, package, extra):
-    monkeypatch.setattr(extras, "find_spec", lambda name: None)
+    monkeypatch.setattr(optional_packages, "find_spec", lambda name: None)
     command = rf"package {package}: {sys.executable} -m pip install 'sipherd\[{extra}\]'"
     with pytest.raises(ValueError, match=command):
         parse_database_url(url, tmp_path)

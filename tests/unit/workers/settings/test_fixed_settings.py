@@ -13,17 +13,17 @@ from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP
-from proxy.limits.feedback import PidGains
-from proxy.limits.source import parse_source_key
-from proxy.shm import pipe_view
-from proxy.shm.pipe_layout import RateLimitTiming
+from proxy.limits.pid_controller import PidGains
+from proxy.limits.source_keys import parse_source_key
+from proxy.shm import rate_limit_admin
+from proxy.shm.rate_limit_layout import RateLimitTiming
 from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.sip.digest_algorithms import MD5, SHA_256, SHA_512_256
 from proxy.streams.admission import ConnectionAdmission
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.world import World, address
 from tests.support.workers.changed_settings import with_setting
-from workers.cli.roles import build_child_specs
+from workers.cli.process_roles import build_child_specs
 from workers.runtime.dialogs import (
     build_dialog_rules,
     create_dialog_tracker,
@@ -162,9 +162,9 @@ def test_configured_limits_apply_from_startup(config, log):
     config = with_setting(config, "ratelimit", "pipes", ({"name": "own", "limit": 0},))
     config = with_setting(config, "flood", "wrong_passwords", 3)
     tables = open_shared_tables(with_setting(config, "flood", "enabled", False), log)
-    (pipe,) = pipe_view.list_pipes(tables.rate_limits, 1_000)
+    (pipe,) = rate_limit_admin.list_pipes(tables.rate_limits, 1_000)
     assert (pipe.name, pipe.limit) == (b"own", 0)
-    assert pipe_view.get_pid_controller_gains(tables.rate_limits) == PidGains()
+    assert rate_limit_admin.get_pid_controller_gains(tables.rate_limits) == PidGains()
     assert tables.flood_sources is not None
     assert tables.flood_sources.max_datagrams_per_interval > 10_000_000
     tables.close(clean=True)
@@ -240,7 +240,7 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, context, is_listed):
         )
         assert ratelimit.admit_request("own", None, None, 1.0)
         assert ratelimit.admit_request("usual", None, None, 1.0)
-    listed = [pipe[:3] for pipe in pipe_view.list_pipes(pipes, 1_000)]
+    listed = [pipe[:3] for pipe in rate_limit_admin.list_pipes(pipes, 1_000)]
     assert listed == [(b"own", ALGORITHM_SLOT_BASED_TAILDROP, 2), (b"usual", ALGORITHM_RED, 3)]
 
 

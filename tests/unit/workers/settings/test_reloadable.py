@@ -11,10 +11,10 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.policy_tools.ratelimit import Ratelimit
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits.algorithms import ALGORITHM_RED
-from proxy.limits.source import parse_source_key
+from proxy.limits.source_keys import parse_source_key
 from proxy.sip.digest_algorithms import MD5
 from tests.support.features.digest_auth import AuthWorld
 from tests.support.workers.changed_settings import IDLE_LOOP, with_setting

@@ -16,7 +16,7 @@ from proxy.dialog.rows import dialog_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import counters as counter_ids
-from proxy.shm.continuity import mark_no_records_lost_since, no_records_lost_since_ms
+from proxy.shm.record_loss import mark_no_records_lost_since, no_records_lost_since_ms
 from proxy.storage import schema
 from tests.support.storage.sqlite_database import empty_database, execute, rescan
 from workers.runtime.child import ChildProcessContext

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from sqlalchemy import make_url, text
 
-from proxy.cluster.destinations import GatewayStateStore
+from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.errors import ShmError
 from proxy.gateways import health
 from proxy.shm.gateway_table import IS_DISABLED_FIELD

@@ -18,7 +18,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.sql.expression import Executable
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.core.pending import TIMED_OUT, AsyncOperation
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_PENDING
 from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX

@@ -37,8 +37,8 @@ from proxy.registrar.edit import LocationEditor
 from proxy.registrar.row_differences import binding_contact_ids
 from proxy.registrar.rows import LocationRow
 from proxy.registrar.tombstones import make_binding_tombstone
-from proxy.shm.continuity import last_shutdown_token_and_time
 from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.record_loss import last_shutdown_token_and_time
 from proxy.shm.table_ids import (
     CHANGE_LOG_READER_ID_FOR_STORAGE,
     DIALOGS_TABLE_ID,

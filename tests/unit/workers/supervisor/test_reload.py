@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from proxy.errors import ConfigError
-from proxy.shm.pipe_view import list_pipes
+from proxy.shm.rate_limit_admin import list_pipes
 from tests.support.workers.reload_supervisor import CODE, NEW, NEW_CODE, OLD, Process, World
 from workers.runtime.child import ExitCode
 from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME

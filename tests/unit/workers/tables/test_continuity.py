@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.shm.continuity import (
+from proxy.shm.location_table import LocationTable
+from proxy.shm.record_loss import (
     init_no_records_lost_since,
     last_shutdown_token_and_time,
     mark_no_records_lost_since,
     no_records_lost_since_ms,
     record_clean_shutdown,
 )
-from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
 from workers.tables.file_specs import SharedFileOpenContext
 from workers.tables.persistent import open_and_resize_table

@@ -24,10 +24,10 @@ from proxy.registrar.binding import Binding, encode_bindings
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import table_ids
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.continuity import no_records_lost_since_ms
 from proxy.shm.inbox import Inbox
 from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_TOO_OLD
 from proxy.shm.process_table import ProcessTable
+from proxy.shm.record_loss import no_records_lost_since_ms
 from proxy.versions.hlc import HybridClock
 from workers.settings.cluster import ClusterSettings
 from workers.settings.phones import LocationSettings

@@ -6,7 +6,7 @@ import errno
 import os
 
 from proxy.limits.counters import CDR_FAILURES, CDR_WRITTEN
-from proxy.shm.node_conditions import CDR_FILE_ERRNO_KEY, read_health_value
+from proxy.shm.node_health import CDR_FILE_ERRNO_KEY, read_health_value
 from tests.support.workers.child_fixtures import without_root_privileges
 from workers.timekeeper.cdr_probe import (
     UNHEALTHY_AFTER_WRITE_FAILURE_S,

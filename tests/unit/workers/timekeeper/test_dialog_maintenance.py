@@ -39,10 +39,10 @@ from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.expiring_records import put
 from workers.control.commands import CommandRegistry
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.day_samples import load_metric_samples
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
+from workers.runtime.metric_samples import load_metric_samples
 from workers.settings.cluster import ClusterSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config

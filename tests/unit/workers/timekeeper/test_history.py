@@ -28,8 +28,8 @@ from workers.control.event_text import (
     format_event_sentence,
     format_rejection_sentence,
 )
-from workers.runtime.day_samples import load_metric_samples
 from workers.runtime.mailbox import Mailbox
+from workers.runtime.metric_samples import load_metric_samples
 from workers.tables.runtime_dir import DAILY_STATS_FILE, EVENT_HISTORY_FILE
 from workers.tables.streams import SharedStreamTransportResources
 from workers.timekeeper.event_files import open_event_file

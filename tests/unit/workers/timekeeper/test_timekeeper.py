@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import orjson
 import pytest
 
-from proxy.cluster.destinations import RECORD_KIND_ADMIN_STATE, GatewayStateStore
+from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, GatewayStateStore
 from proxy.errors import LockTimeout
 from proxy.limits import counters
 from proxy.limits.algorithms import (
@@ -24,11 +24,11 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables.table import ScriptTable, ScriptTableContext
-from proxy.shm import pipe_view
+from proxy.shm import rate_limit_admin
 from proxy.shm.gateway_table import IS_DOWN_FIELD, STATE_CHANGED_AT_FIELD
 from proxy.shm.history import EventKind, History
 from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
-from proxy.shm.pipes import REQUEST_ADMITTED, REQUEST_REJECTED
+from proxy.shm.rate_limit_table import REQUEST_ADMITTED, REQUEST_REJECTED
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import LOCATION_TABLE_ID
@@ -36,12 +36,12 @@ from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from proxy.versions.hlc import HybridClock
 from tests.support.workers.expiring_records import put
 from workers.runtime.child import ChildProcessContext
-from workers.settings.contents import (
+from workers.settings.gateways import GatewaySetSettings
+from workers.settings.node import ListenSettings
+from workers.settings.replicated_data import (
     CLUSTER_CONTENTS_GATEWAY_STATES,
     CLUSTER_CONTENTS_SCRIPT_TABLES,
 )
-from workers.settings.gateways import GatewaySetSettings
-from workers.settings.node import ListenSettings
 from workers.settings.sections import Config
 from workers.settings.storage import StorageSettings
 from workers.settings.value_types import Endpoint
@@ -447,11 +447,11 @@ def test_feedback_pipes_get_their_drop_rate(context):
     pipes.check_request(b"other", 50, ALGORITHM_SLOT_BASED_TAILDROP, 10_000)
     for _ in range(2):
         gauge.update_feedback_rate_limits(0.6, 10_000)
-    rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, 10_000)}
+    rates = {pipe.name: pipe.drop_rate for pipe in rate_limit_admin.list_pipes(pipes, 10_000)}
     assert rates == {b"calm": 0, b"strict": 500, b"other": 0}
     # as after a timekeeper restart
     SystemLoadSampler(context).update_feedback_rate_limits(0.6, 11_000)
-    dump = pipe_view.dump_pipe(pipes, b"strict", 11_000)
+    dump = rate_limit_admin.dump_pipe(pipes, b"strict", 11_000)
     assert dump.snapshot.drop_rate == 750
 
 
@@ -471,7 +471,9 @@ def test_load_is_measured_per_second(context, tmp_path, monkeypatch):
         stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
         gauge.tick(tenth / 10)
     assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
-    assert context.tables.rate_limits.arena.u64(pipe_view.pipe_layout.CPU_LOAD_OFFSET) == 10_000
+    assert (
+        context.tables.rate_limits.arena.u64(rate_limit_admin.pipe_layout.CPU_LOAD_OFFSET) == 10_000
+    )
 
 
 @pytest.mark.parametrize("is_followed", [False, True])

@@ -47,7 +47,7 @@ from workers.tracer.process import (
     Tracer,
 )
 from workers.tracer.trace_store import TracedMessageRecorder
-from workers.udp.tap import TraceTap
+from workers.udp.trace_tap import TraceTap
 from workers.udp.tracing import TraceTapInstaller
 from workers.udp.traffic import TrafficStats
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from proxy.limits import counters as counter_ids
-from proxy.limits.source import parse_source_key
+from proxy.limits.source_keys import parse_source_key
 from proxy.shm.draining_calls import DrainingWorkerCalls
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable

@@ -19,7 +19,7 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.udp.nat_pinger import PING_RESPONSES_PER_IPC_MESSAGE, NatPinger
 from workers.udp.revision import build_server_identity
-from workers.udp.tap import TraceTap
+from workers.udp.trace_tap import TraceTap
 from workers.udp.traffic import TrafficStats
 
 INTERVAL = 30

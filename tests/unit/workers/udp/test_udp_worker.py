@@ -20,10 +20,10 @@ import pytest
 
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import build_register
-from proxy.cluster.destinations import GatewayStateStore
+from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS, UDP
+from proxy.core.async_operations import AsyncOperation
 from proxy.core.local_names import ServerIdentity
-from proxy.core.pending import AsyncOperation
 from proxy.core.registry import FeatureRegistry
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.layout import LEG_FLAG_LOST_IN_CRASH
@@ -44,7 +44,7 @@ from proxy.features.home_nodes.forwarding import HomeNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpLookupRequest
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.sql_location.delayed_responses import DelayedRegisterResponses
 from proxy.features.sql_location.sql_only import SqlOnlyLocationClient

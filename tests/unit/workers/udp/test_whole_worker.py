@@ -19,11 +19,11 @@ from loadtests.phones.wire import build_register
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, UDP, WS
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits import counters as counter_ids
 from proxy.limits import measures
-from proxy.limits.source import parse_source_key
+from proxy.limits.source_keys import parse_source_key
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse

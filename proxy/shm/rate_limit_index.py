@@ -5,14 +5,14 @@ leave markers (tombstones) in the index, and removing those keeps lookups fast.
 from __future__ import annotations
 
 from proxy.limits import bounds
-from proxy.shm import pipe_layout
+from proxy.shm import rate_limit_layout
 from proxy.shm.arena import Arena
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _MAX_RATE_LIMIT_NAME_BYTES = bounds.MAX_RATE_LIMIT_NAME_BYTES
-_HASH_INDEX_OFFSET_IN_FILE = pipe_layout.HASH_INDEX_OFFSET
-_RATE_LIMIT_NAME_LENGTH_OFFSET = pipe_layout.PIPE_NAME_LENGTH_OFFSET
-_RATE_LIMIT_NAME_OFFSET = pipe_layout.PIPE_NAME_OFFSET
+_HASH_INDEX_OFFSET_IN_FILE = rate_limit_layout.HASH_INDEX_OFFSET
+_RATE_LIMIT_NAME_LENGTH_OFFSET = rate_limit_layout.PIPE_NAME_LENGTH_OFFSET
+_RATE_LIMIT_NAME_OFFSET = rate_limit_layout.PIPE_NAME_OFFSET
 
 
 class RateLimitHashIndex:

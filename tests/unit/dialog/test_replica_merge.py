@@ -19,7 +19,7 @@ from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record_checks import is_valid_dialog_entry, is_valid_dialog_key
-from proxy.dialog.replica import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.replica_merge import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore, is_dialog_long_overdue

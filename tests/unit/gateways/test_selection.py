@@ -10,13 +10,13 @@ import pytest
 
 from proxy.errors import ShmError, TableFull
 from proxy.gateways import health
-from proxy.gateways.choice import (
+from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
+from proxy.gateways.selection import (
     ORDER_AS_LISTED,
     ORDER_BY_FREE_CAPACITY,
     ORDER_BY_WEIGHT,
     GatewaySelector,
 )
-from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.shm.gateway_table import (
     CALLS_ATTEMPTED_COUNTER,
     IS_DISABLED_FIELD,

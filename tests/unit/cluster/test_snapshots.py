@@ -16,7 +16,7 @@ from proxy.cluster.messages import (
     SnapshotRequest,
 )
 from proxy.cluster.settings import ClusterTimers
-from proxy.cluster.sync import (
+from proxy.cluster.snapshots import (
     choose_snapshot_source,
     count_records_fitting_frame,
     snapshot_checksum,

@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final
 
-from proxy.cluster.destinations import commit_state_record
+from proxy.cluster.gateway_states import commit_state_record
 from proxy.cluster.merge import LastWriterWinsCodec
 from proxy.dialog.profiles import DialogProfiles
-from proxy.limits.source import TrustedNetworks
+from proxy.limits.source_keys import TrustedNetworks
 from proxy.registrar.commit import commit_location_record
-from proxy.registrar.replica import BindingsCodec
+from proxy.registrar.replica_merge import BindingsCodec
 from proxy.script_tables.bans import apply_ban_record
 from proxy.script_tables.codec import ScriptRecordCodec
 from proxy.script_tables.table import write_record_evicting_if_full
@@ -26,7 +26,7 @@ from workers.clusterer.dialog_adapter import DialogReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import gateway_quota_cluster_id
-from workers.settings.contents import REPLICATED_DATA_KINDS
+from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 
 # above any table's bucket count, so that a cursor can also encode the table
 _SCAN_CURSOR_VALUES_PER_TABLE: Final = 1 << 32

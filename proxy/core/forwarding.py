@@ -21,7 +21,7 @@ from proxy.core.signing.flow_token import (
     flow_token,
     nat_address_from_flow_tokens,
 )
-from proxy.core.signing.name_token import (
+from proxy.core.signing.from_to_token import (
     CALLER_CONTACT_TOKEN_PARAM,
     FROM_TO_TOKEN_PARAM,
     contact_with_host,

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
-from proxy.dialog.outcome cimport compare_outcome_certainty
+from proxy.dialog.outcome_certainty cimport compare_outcome_certainty
 from proxy.dialog.record cimport (
     read_dialog_id,
     end_all_legs,

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG, WILDCARD_CONTACT
-from proxy.registrar.replica import BindingsCodec, binding_merge_key
+from proxy.registrar.replica_merge import BindingsCodec, binding_merge_key
 from proxy.registrar.tombstones import binding_key
 from proxy.versions.record_codec import merge_peer_record
 

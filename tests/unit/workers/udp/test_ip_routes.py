@@ -11,7 +11,7 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.sip.address import Address, address_with_transport
 from tests.support.workers.netlink import address, attribute, link, message, table_after_dump
 from workers.system.kernel_addresses import LocalAddressTable
-from workers.udp.routes import (
+from workers.udp.ip_routes import (
     MAX_CACHED_KERNEL_ROUTES,
     KernelRoute,
     ListenerSelector,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import cython
 
+from proxy.core.async_operations import AsyncOperation, rounded_timeout_s
 from proxy.core.fork import Fork
-from proxy.core.pending import AsyncOperation, rounded_timeout_s
 from proxy.core.ring_timeout_restart import RingTimeoutRestart
 from proxy.sip.message import Message
 

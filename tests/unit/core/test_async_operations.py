@@ -13,8 +13,8 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
-from proxy.core.outcome import RelayOutcome
-from proxy.core.pending import TIMED_OUT, AsyncOperation, rounded_timeout_s
+from proxy.core.async_operations import TIMED_OUT, AsyncOperation, rounded_timeout_s
+from proxy.core.relay_outcome import RelayOutcome
 from proxy.features.lookups.http_lookup import (
     FAILURE_TEXT_BY_CODE,
     LOOKUP_OK,

@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
-from proxy.cluster.destinations import (
+from proxy.cluster.digests import AntiEntropyDigests
+from proxy.cluster.frames import decode_records
+from proxy.cluster.gateway_states import (
     MIN_TOMBSTONE_AGE_S,
     RECORD_KIND_ADMIN_STATE,
     RECORD_KIND_GATEWAY_HEALTH,
@@ -17,8 +19,6 @@ from proxy.cluster.destinations import (
     state_record_key,
     sweep_tombstones,
 )
-from proxy.cluster.digests import AntiEntropyDigests
-from proxy.cluster.frames import decode_records
 from proxy.cluster.merge import encode_tombstone
 from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT
 from proxy.cluster.store import RecordExpiryCutoffs
@@ -28,8 +28,8 @@ from proxy.shm.changes import TableChangeRing
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.table_ids import GATEWAY_STATES_TABLE_ID
 from proxy.versions.hlc import HybridClock, version_timestamp_ms
-from workers.clusterer.replicated import GatewayStateReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
+from workers.clusterer.table_adapters import GatewayStateReplicationAdapter
 
 NORTH = b"berlin\0north"
 UP, DOWN = b"\0", b"\1no answer"
@@ -172,7 +172,7 @@ def test_removed_state_is_not_resurrected(pair):
 
 
 def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
-    monkeypatch.setattr("proxy.cluster.destinations.RECORDS_PER_SCAN_BATCH", 2)
+    monkeypatch.setattr("proxy.cluster.gateway_states.RECORDS_PER_SCAN_BATCH", 2)
     (one, _), names = pair, [b"%02d" % number for number in range(40)]
     for name in names:
         one.states.write_state(RECORD_KIND_ADMIN_STATE, name, UP, NOW)

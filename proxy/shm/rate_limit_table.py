@@ -16,10 +16,10 @@ from __future__ import annotations
 from proxy.errors import LockTimeout
 from proxy.limits import algorithms, bounds
 from proxy.limits.rates import is_sampled, sliding_window_count
-from proxy.shm import layout, pipe_layout
+from proxy.shm import layout, rate_limit_layout
 from proxy.shm.arena import Arena, hash64
-from proxy.shm.pipe_hash_index import RateLimitHashIndex
-from proxy.shm.pipe_layout import RateLimitTiming
+from proxy.shm.rate_limit_index import RateLimitHashIndex
+from proxy.shm.rate_limit_layout import RateLimitTiming
 
 REQUEST_REJECTED = 0
 REQUEST_ADMITTED = 1
@@ -44,26 +44,26 @@ _MAX_TIME_SLOT_MS_FOR_PER_SECOND_LIMIT = 200  # maximum slot length for the SECO
 _MAX_EVICTION_SCAN_ENTRIES = 64  # entries examined when searching for one to evict
 _LOCK_TIMEOUT_NS = 500_000
 
-_LOCK_OFFSET = pipe_layout.LOCK_OFFSET
-_HASH_INDEX_OFFSET = pipe_layout.HASH_INDEX_OFFSET
-_DELETED_HASH_SLOT_MARKER = pipe_layout.DELETED_HASH_SLOT_MARKER
-_RECEIVE_QUEUE_BYTES_OFFSET = pipe_layout.RECEIVE_QUEUE_BYTES_OFFSET
-_LOAD_SAMPLE_TIME_OFFSET = pipe_layout.LOAD_SAMPLE_TIME_OFFSET
-_PIPE_COUNT_OFFSET = pipe_layout.PIPE_COUNT_OFFSET
-_NEXT_FREE_ENTRY_HINT_OFFSET = pipe_layout.NEXT_FREE_ENTRY_HINT_OFFSET
-_PIPE_NAME_LENGTH_OFFSET = pipe_layout.PIPE_NAME_LENGTH_OFFSET
-_RATE_LIMIT_ALGORITHM_OFFSET = pipe_layout.RATE_LIMIT_ALGORITHM_OFFSET
-_DROP_RATE_OFFSET = pipe_layout.DROP_RATE_OFFSET
-_RATE_LIMIT_OFFSET = pipe_layout.RATE_LIMIT_OFFSET
-_LAST_USE_TIME_OFFSET = pipe_layout.LAST_USE_TIME_OFFSET
-_IS_PIPE_FROM_CONFIG_OFFSET = pipe_layout.IS_PIPE_FROM_CONFIG_OFFSET
-_STORED_PEER_REPORT_COUNT_OFFSET = pipe_layout.STORED_PEER_REPORT_COUNT_OFFSET
-_PIPE_NAME_OFFSET = pipe_layout.PIPE_NAME_OFFSET
-_OFFERED_REQUEST_COUNTS_OFFSET = pipe_layout.OFFERED_REQUEST_COUNTS_OFFSET
-_ADMITTED_REQUEST_COUNTS_OFFSET = pipe_layout.ADMITTED_REQUEST_COUNTS_OFFSET
-_PEER_REQUEST_COUNTS_OFFSET = pipe_layout.PEER_REQUEST_COUNTS_OFFSET
-_BYTES_PER_PEER_REPORT = pipe_layout.BYTES_PER_PEER_REPORT
-_REQUESTS_PER_TIME_SLOT_OFFSET = pipe_layout.REQUESTS_PER_TIME_SLOT_OFFSET
+_LOCK_OFFSET = rate_limit_layout.LOCK_OFFSET
+_HASH_INDEX_OFFSET = rate_limit_layout.HASH_INDEX_OFFSET
+_DELETED_HASH_SLOT_MARKER = rate_limit_layout.DELETED_HASH_SLOT_MARKER
+_RECEIVE_QUEUE_BYTES_OFFSET = rate_limit_layout.RECEIVE_QUEUE_BYTES_OFFSET
+_LOAD_SAMPLE_TIME_OFFSET = rate_limit_layout.LOAD_SAMPLE_TIME_OFFSET
+_PIPE_COUNT_OFFSET = rate_limit_layout.PIPE_COUNT_OFFSET
+_NEXT_FREE_ENTRY_HINT_OFFSET = rate_limit_layout.NEXT_FREE_ENTRY_HINT_OFFSET
+_PIPE_NAME_LENGTH_OFFSET = rate_limit_layout.PIPE_NAME_LENGTH_OFFSET
+_RATE_LIMIT_ALGORITHM_OFFSET = rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET
+_DROP_RATE_OFFSET = rate_limit_layout.DROP_RATE_OFFSET
+_RATE_LIMIT_OFFSET = rate_limit_layout.RATE_LIMIT_OFFSET
+_LAST_USE_TIME_OFFSET = rate_limit_layout.LAST_USE_TIME_OFFSET
+_IS_PIPE_FROM_CONFIG_OFFSET = rate_limit_layout.IS_PIPE_FROM_CONFIG_OFFSET
+_STORED_PEER_REPORT_COUNT_OFFSET = rate_limit_layout.STORED_PEER_REPORT_COUNT_OFFSET
+_PIPE_NAME_OFFSET = rate_limit_layout.PIPE_NAME_OFFSET
+_OFFERED_REQUEST_COUNTS_OFFSET = rate_limit_layout.OFFERED_REQUEST_COUNTS_OFFSET
+_ADMITTED_REQUEST_COUNTS_OFFSET = rate_limit_layout.ADMITTED_REQUEST_COUNTS_OFFSET
+_PEER_REQUEST_COUNTS_OFFSET = rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET
+_BYTES_PER_PEER_REPORT = rate_limit_layout.BYTES_PER_PEER_REPORT
+_REQUESTS_PER_TIME_SLOT_OFFSET = rate_limit_layout.REQUESTS_PER_TIME_SLOT_OFFSET
 
 
 class RateLimitTable:
@@ -72,7 +72,7 @@ class RateLimitTable:
     def __init__(
         self, arena: Arena, capacity: int, timing_settings: RateLimitTiming, hash_seed: int
     ) -> None:
-        geometry = pipe_layout.compute_rate_limit_file_layout(capacity, timing_settings)
+        geometry = rate_limit_layout.compute_rate_limit_file_layout(capacity, timing_settings)
         self.arena = arena
         self.timing_settings = timing_settings
         self.capacity = capacity
@@ -98,14 +98,14 @@ class RateLimitTable:
         """Create an empty table for up to `capacity` rate limiters (pipes). It is in anonymous
         shared memory if `path` is None.
         """
-        geometry = pipe_layout.compute_rate_limit_file_layout(capacity, timing)
+        geometry = rate_limit_layout.compute_rate_limit_file_layout(capacity, timing)
         arena = layout.allocate_shared_file(path, geometry.file_bytes)
         arena.init_lock(_LOCK_OFFSET)
         header_fields = (capacity, *map(int, timing))
         layout.write_header(
             arena,
-            pipe_layout.FILE_TYPE_TAG,
-            pipe_layout.FILE_LAYOUT_DESCRIPTION,
+            rate_limit_layout.FILE_TYPE_TAG,
+            rate_limit_layout.FILE_LAYOUT_DESCRIPTION,
             header_fields,
             seed=seed,
         )
@@ -117,7 +117,7 @@ class RateLimitTable:
         it.
         """
         header = layout.read_header(
-            arena, pipe_layout.FILE_TYPE_TAG, pipe_layout.FILE_LAYOUT_DESCRIPTION
+            arena, rate_limit_layout.FILE_TYPE_TAG, rate_limit_layout.FILE_LAYOUT_DESCRIPTION
         )
         geometry = header.sizes_and_offsets
         timing = RateLimitTiming(
@@ -125,7 +125,7 @@ class RateLimitTable:
         )
         layout.raise_if_header_mismatch(
             arena,
-            pipe_layout.compute_rate_limit_file_layout(geometry[0], timing).file_bytes
+            rate_limit_layout.compute_rate_limit_file_layout(geometry[0], timing).file_bytes
             != arena.size,
         )
         return RateLimitTable(arena, geometry[0], timing, header.hash_seed)

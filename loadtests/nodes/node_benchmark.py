@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from loadtests.databases.subscribers import PASSWORD
-from loadtests.nodes import counted_worker
-from loadtests.nodes.counted_worker import SDP, ValgrindInstructionCounter, WorkerBenchmark
+from loadtests.nodes import worker_benchmark
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX
+from loadtests.nodes.worker_benchmark import SDP, ValgrindInstructionCounter, WorkerBenchmark
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.features.lookups.http_lookup import HttpLookupRequest, encode_http_result
 from proxy.features.lookups.typed_columns import encode_sql_value_with_type
@@ -91,7 +91,7 @@ class NodeBenchmark(WorkerBenchmark):
         """
         self.kind, self.relay = (
             CALL_SCENARIOS_BY_BENCHMARK_NAME[operation],
-            counted_worker.open_socket("127.0.0.1"),
+            worker_benchmark.open_socket("127.0.0.1"),
         )
         self.lookups = Mailbox.open(1 << 16)
         self.cdr_file = directory / "cdr.jsonl"
@@ -104,7 +104,7 @@ class NodeBenchmark(WorkerBenchmark):
         tables = open_shared_tables(config, log)
         # otherwise the fake clocks would look like a step of the real clock
         if tables.dialogs is not None:
-            SteadyClock(tables.dialogs).start(counted_worker.START_UNIX_TIME_MS, 0)
+            SteadyClock(tables.dialogs).start(worker_benchmark.START_UNIX_TIME_MS, 0)
         wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK)
         common_fields = {
             **dict.fromkeys(("stream_tables", "clusterer_mailbox")),
@@ -168,7 +168,7 @@ class NodeBenchmark(WorkerBenchmark):
             '[node]\ndomains = ["example.com", "example.net"]\nruntime_dir = "var"\n'
             f'[listen]\nudp = ["{self.server_hostport}"]\n[workers]\n'
             'udp = 1\n[routing]\nscript = "routing.py"\n'
-            f"[registrar]\nmax_expires = {counted_worker.REGISTER_EXPIRES_S}\n"
+            f"[registrar]\nmax_expires = {worker_benchmark.REGISTER_EXPIRES_S}\n"
             "[location]\ncapacity = 1_000\n"
             f'[storage]\nurls = ["sqlite:///{directory}/unused.db"]\n{sections}'
         )
@@ -202,7 +202,7 @@ class NodeBenchmark(WorkerBenchmark):
     def _register(self, user: str, cseq: int, authorization: str = "") -> str:
         contact = (
             "Contact: "
-            f"<sip:{user}@{self.callee_hostport}>;expires={counted_worker.REGISTER_EXPIRES_S}\r\n"
+            f"<sip:{user}@{self.callee_hostport}>;expires={worker_benchmark.REGISTER_EXPIRES_S}\r\n"
         )
         return self.build_request(
             *("REGISTER", "sip:example.com", user, f"<sip:{user}@example.com>"),
@@ -223,7 +223,7 @@ class NodeBenchmark(WorkerBenchmark):
         for challenge in challenges:
             call = re.findall("c17f3-([^@]+)", challenge)[0]
             uri, user = self._request_uri_and_caller(call)
-            to = counted_worker.header_value(challenge, "To")
+            to = worker_benchmark.header_value(challenge, "To")
             ack = self.build_request("ACK", uri, call, to, user=user)
             line = credentials(parse(challenge.encode()), "INVITE", uri, user, PASSWORD)
             retries += [
@@ -325,7 +325,7 @@ class NodeBenchmark(WorkerBenchmark):
             not self.worker_event_loop.ipc_inbox.is_empty
         ):  # the worker is asked to delete the media sessions first
             self.run_profiled_loop_iteration()
-            self.advance_clocks(counted_worker.TRANSACTION_EXPIRY_WAIT_S)
+            self.advance_clocks(worker_benchmark.TRANSACTION_EXPIRY_WAIT_S)
             self._write_history_and_cdrs()
         if (new_cdrs := self._count_cdrs() - cdrs_before) != self.batch_size:
             raise SystemExit(f"{new_cdrs} CDRs were written for {self.batch_size} calls")

@@ -1,7 +1,8 @@
 """The kinds of data that a cluster can replicate, with one declaration each.
 
 A new replicated table needs three things: an entry here, a module in `workers/tables/` whose
-`change_table_id` is that entry's `table_id`, and an adapter in `workers/clusterer/replicated.py`.
+`change_table_id` is that entry's `table_id`, and an adapter in
+`workers/clusterer/table_adapters.py`.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from proxy.core.context import WorkerContext
-from proxy.core.relay import ForwardingState
+from proxy.core.forwarding import ForwardingState
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     STEP_BRIDGING_CALLS,

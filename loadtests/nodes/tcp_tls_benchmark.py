@@ -19,14 +19,14 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from loadtests.machine.certificates import generate_certificate
-from loadtests.nodes import counted_worker
-from loadtests.nodes.counted_node import CALL_SCENARIOS_BY_BENCHMARK_NAME, NodeBenchmark
-from loadtests.nodes.counted_worker import (
+from loadtests.nodes import worker_benchmark
+from loadtests.nodes.node_benchmark import CALL_SCENARIOS_BY_BENCHMARK_NAME, NodeBenchmark
+from loadtests.nodes.worker_benchmark import (
     TRANSACTION_EXPIRY_WAIT_S,
     ValgrindInstructionCounter,
     WorkerBenchmark,
 )
-from loadtests.phones.streaming import (
+from loadtests.phones.tcp_tls_phones import (
     BENCHMARK_OPERATION_BY_NAME,
     TcpTlsPhone,
     insecure_tls_context,
@@ -237,7 +237,7 @@ def _count_instructions(operation: str, batch_size: int, batch_count: int) -> No
                 NodeBenchmark if operation in CALL_SCENARIOS_BY_BENCHMARK_NAME else WorkerBenchmark
             )
             benchmark = kind(Path(name), operation, batch_size // parts)
-            counted_worker.run_batches(
+            worker_benchmark.run_batches(
                 benchmark, operation, batch_count * parts, _WARMUP_BATCHES * parts
             )
             return

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.fork cimport Fork
-from proxy.core.pending cimport AsyncOperation, rounded_timeout_s
+from proxy.core.async_operations cimport AsyncOperation, rounded_timeout_s
 from proxy.sip.message cimport Message
 from proxy.transaction.timers cimport Timers
 

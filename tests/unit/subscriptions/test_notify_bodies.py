@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.registrar.binding import Binding
-from proxy.subscriptions.documents import (
+from proxy.subscriptions.notification import Notification
+from proxy.subscriptions.notify_bodies import (
     dialog_element,
     dialog_info_document,
     identity_and_target_xml,
 )
-from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import (
     EVENT_FIELD,
     LOCAL_TAG_FIELD,

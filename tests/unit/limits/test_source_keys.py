@@ -3,7 +3,7 @@ import ipaddress
 import pytest
 
 from proxy.constants import TLS
-from proxy.limits.source import (
+from proxy.limits.source_keys import (
     TrustedNetworks,
     format_source_key,
     parse_source_key,

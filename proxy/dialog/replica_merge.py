@@ -22,7 +22,7 @@ never changes.
 If both records belong to the same INVITE, these rules decide, in order:
 
 1. What a node has seen in a SIP message wins over what a node has only inferred
-   (outcome.py). For example, a node that gave up a ringing call during a partition
+   (outcome_certainty.py). For example, a node that gave up a ringing call during a partition
    cannot undo the answer that another node has seen. If a CDR was already written
    from the inference, a second CDR supersedes it.
 2. A record whose CDR is written wins, then one whose CDR is being written, then one
@@ -97,7 +97,7 @@ from proxy.dialog.layout import (
     STRING_FIELD_COUNT,
     STRING_LENGTHS_OFFSET,
 )
-from proxy.dialog.outcome import compare_outcome_certainty
+from proxy.dialog.outcome_certainty import compare_outcome_certainty
 from proxy.dialog.record import (
     copy_with_added_leg,
     copy_with_leg_string,

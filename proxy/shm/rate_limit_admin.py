@@ -7,9 +7,9 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from proxy.limits import algorithms, bounds
-from proxy.limits.feedback import PidGains
-from proxy.shm import pipe_layout
-from proxy.shm.pipes import RateLimitTable
+from proxy.limits.pid_controller import PidGains
+from proxy.shm import rate_limit_layout
+from proxy.shm.rate_limit_table import RateLimitTable
 
 _MASK32: Final = 0xFFFFFFFF
 _MASK64: Final = 0xFFFFFFFFFFFFFFFF
@@ -47,18 +47,19 @@ class RateLimitPipeDump(NamedTuple):
 def _read_pipe_snapshot(pipes: RateLimitTable, entry: int, now_ms: int) -> RateLimitPipeSnapshot:
     arena = pipes.arena
     length = min(
-        arena.u32(entry + pipe_layout.PIPE_NAME_LENGTH_OFFSET), bounds.MAX_RATE_LIMIT_NAME_BYTES
+        arena.u32(entry + rate_limit_layout.PIPE_NAME_LENGTH_OFFSET),
+        bounds.MAX_RATE_LIMIT_NAME_BYTES,
     )
-    algorithm = arena.u32(entry + pipe_layout.RATE_LIMIT_ALGORITHM_OFFSET) % len(
+    algorithm = arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET) % len(
         algorithms.ALGORITHM_NAMES
     )
     return RateLimitPipeSnapshot(
-        arena.copy(entry + pipe_layout.PIPE_NAME_OFFSET, length),
+        arena.copy(entry + rate_limit_layout.PIPE_NAME_OFFSET, length),
         algorithm,
-        arena.u64(entry + pipe_layout.RATE_LIMIT_OFFSET),
+        arena.u64(entry + rate_limit_layout.RATE_LIMIT_OFFSET),
         pipes.recently_admitted_count(entry, algorithm, now_ms),
-        arena.u32(entry + pipe_layout.DROP_RATE_OFFSET),
-        arena.u32(entry + pipe_layout.IS_PIPE_FROM_CONFIG_OFFSET) != 0,
+        arena.u32(entry + rate_limit_layout.DROP_RATE_OFFSET),
+        arena.u32(entry + rate_limit_layout.IS_PIPE_FROM_CONFIG_OFFSET) != 0,
     )
 
 
@@ -70,9 +71,9 @@ def declare_pipe(
     """
     entry = pipes.find_or_create_pipe(name, limit, algorithm, now_ms)
     if entry:
-        pipes.arena.put_u32(entry + pipe_layout.IS_PIPE_FROM_CONFIG_OFFSET, 1)
-        pipes.arena.put_u64(entry + pipe_layout.RATE_LIMIT_OFFSET, limit)
-        pipes.arena.put_u32(entry + pipe_layout.RATE_LIMIT_ALGORITHM_OFFSET, algorithm)
+        pipes.arena.put_u32(entry + rate_limit_layout.IS_PIPE_FROM_CONFIG_OFFSET, 1)
+        pipes.arena.put_u64(entry + rate_limit_layout.RATE_LIMIT_OFFSET, limit)
+        pipes.arena.put_u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET, algorithm)
     return entry != 0
 
 
@@ -84,14 +85,14 @@ def list_pipes(
         _read_pipe_snapshot(pipes, entry, now_ms)
         for entry in pipes.all_pipe_offsets()
         if algorithm is None
-        or pipes.arena.u32(entry + pipe_layout.RATE_LIMIT_ALGORITHM_OFFSET) == algorithm
+        or pipes.arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET) == algorithm
     )
 
 
 def has_pipe_with_algorithm(pipes: RateLimitTable, algorithm: int) -> bool:
     """Return True if any rate limit pipe uses this algorithm."""
     return any(
-        pipes.arena.u32(entry + pipe_layout.RATE_LIMIT_ALGORITHM_OFFSET) == algorithm
+        pipes.arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET) == algorithm
         for entry in pipes.all_pipe_offsets()
     )
 
@@ -116,7 +117,7 @@ def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
     for epoch in range(newest - timing.time_slots_per_window + 1, newest + 1):
         counter = pipes.arena.u64(
             entry
-            + pipe_layout.REQUESTS_PER_TIME_SLOT_OFFSET
+            + rate_limit_layout.REQUESTS_PER_TIME_SLOT_OFFSET
             + 8 * (epoch % timing.time_slots_per_pipe)
         )
         counts.append(counter & _MASK32 if counter >> 32 == epoch & _MASK32 else 0)
@@ -132,11 +133,13 @@ def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
     if not entry:
         return False
     for offset in range(
-        pipe_layout.OFFERED_REQUEST_COUNTS_OFFSET, pipe_layout.PEER_REQUEST_COUNTS_OFFSET, 8
+        rate_limit_layout.OFFERED_REQUEST_COUNTS_OFFSET,
+        rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET,
+        8,
     ):
         pipes.arena.put_u64(entry + offset, 0)
     for slot in range(pipes.timing_settings.time_slots_per_pipe):
-        pipes.arena.put_u64(entry + pipe_layout.REQUESTS_PER_TIME_SLOT_OFFSET + 8 * slot, 0)
+        pipes.arena.put_u64(entry + rate_limit_layout.REQUESTS_PER_TIME_SLOT_OFFSET + 8 * slot, 0)
     return True
 
 
@@ -151,15 +154,16 @@ def store_cpu_and_queue_load(
     `load` is the CPU load from 0 to 1, and `queued_bytes` is the number of bytes in the receive
     queues.
     """
-    pipes.arena.put_u64(pipe_layout.CPU_LOAD_OFFSET, round(load * 10_000))
-    pipes.arena.put_u64(pipe_layout.RECEIVE_QUEUE_BYTES_OFFSET, queued_bytes)
-    pipes.arena.put_u64(pipe_layout.LOAD_SAMPLE_TIME_OFFSET, max(now_ms, 1))
+    pipes.arena.put_u64(rate_limit_layout.CPU_LOAD_OFFSET, round(load * 10_000))
+    pipes.arena.put_u64(rate_limit_layout.RECEIVE_QUEUE_BYTES_OFFSET, queued_bytes)
+    pipes.arena.put_u64(rate_limit_layout.LOAD_SAMPLE_TIME_OFFSET, max(now_ms, 1))
 
 
 def get_pid_controller_gains(pipes: RateLimitTable) -> PidGains:
     """Return the gains of the PID controller that the FEEDBACK rate limit algorithm uses."""
     raw_gains = (
-        pipes.arena.u64(pipe_layout.PID_CONTROLLER_GAINS_OFFSET + 8 * index) for index in range(3)
+        pipes.arena.u64(rate_limit_layout.PID_CONTROLLER_GAINS_OFFSET + 8 * index)
+        for index in range(3)
     )
     return PidGains(*((raw - (raw >> 63 << 64)) / _PID_CONTROLLER_GAIN_SCALE for raw in raw_gains))
 
@@ -170,7 +174,7 @@ def set_pid_controller_gains(pipes: RateLimitTable, gains: PidGains) -> None:
     """
     for index, gain in enumerate(gains):
         pipes.arena.put_u64(
-            pipe_layout.PID_CONTROLLER_GAINS_OFFSET + 8 * index,
+            rate_limit_layout.PID_CONTROLLER_GAINS_OFFSET + 8 * index,
             round(gain * _PID_CONTROLLER_GAIN_SCALE) & _MASK64,
         )
 
@@ -179,7 +183,7 @@ def set_drop_rate(pipes: RateLimitTable, name: bytes, drop_rate: int) -> None:
     """Set the fraction of requests that a FEEDBACK pipe rejects, in hundredths of a percent."""
     entry = pipes.find_pipe_offset(name)
     if entry:
-        pipes.arena.put_u32(entry + pipe_layout.DROP_RATE_OFFSET, drop_rate)
+        pipes.arena.put_u32(entry + rate_limit_layout.DROP_RATE_OFFSET, drop_rate)
 
 
 # -- peer nodes -----------------------------------------------------------------------------------
@@ -193,14 +197,16 @@ def local_pipe_counts(pipes: RateLimitTable, now_ms: int) -> list[tuple[bytes, i
     counts = []
     for entry in pipes.active_pipe_offsets(now_ms):
         count = pipes.recently_admitted_count(
-            entry, pipes.arena.u32(entry + pipe_layout.RATE_LIMIT_ALGORITHM_OFFSET), now_ms
+            entry, pipes.arena.u32(entry + rate_limit_layout.RATE_LIMIT_ALGORITHM_OFFSET), now_ms
         )
         if count:
             length = min(
-                pipes.arena.u32(entry + pipe_layout.PIPE_NAME_LENGTH_OFFSET),
+                pipes.arena.u32(entry + rate_limit_layout.PIPE_NAME_LENGTH_OFFSET),
                 bounds.MAX_RATE_LIMIT_NAME_BYTES,
             )
-            counts.append((pipes.arena.copy(entry + pipe_layout.PIPE_NAME_OFFSET, length), count))
+            counts.append(
+                (pipes.arena.copy(entry + rate_limit_layout.PIPE_NAME_OFFSET, length), count)
+            )
     return counts
 
 
@@ -225,7 +231,9 @@ def store_peer_request_count(
     if slot < 0:
         return False
     offset = (
-        entry + pipe_layout.PEER_REQUEST_COUNTS_OFFSET + slot * pipe_layout.BYTES_PER_PEER_REPORT
+        entry
+        + rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET
+        + slot * rate_limit_layout.BYTES_PER_PEER_REPORT
     )
     arena = pipes.arena
     if arena.u32(offset) != node or arena.u64(offset + 8) != incarnation:
@@ -234,12 +242,12 @@ def store_peer_request_count(
         arena.put_u64(offset + 16, 0)  # an incomplete slot counts as zero
         arena.put_u32(offset, node)
         arena.put_u64(offset + 8, incarnation)
-    if arena.u32(entry + pipe_layout.STORED_PEER_REPORT_COUNT_OFFSET) <= slot:
-        arena.put_u32(entry + pipe_layout.STORED_PEER_REPORT_COUNT_OFFSET, slot + 1)
+    if arena.u32(entry + rate_limit_layout.STORED_PEER_REPORT_COUNT_OFFSET) <= slot:
+        arena.put_u32(entry + rate_limit_layout.STORED_PEER_REPORT_COUNT_OFFSET, slot + 1)
     reported_at = now_ms // _MS_PER_DECISECOND & _MASK32
     arena.put_u64(offset + 16, reported_at << 32 | min(count, _MASK32))
     if count:
-        arena.put_u64(entry + pipe_layout.LAST_USE_TIME_OFFSET, now_ms)
+        arena.put_u64(entry + rate_limit_layout.LAST_USE_TIME_OFFSET, now_ms)
     return True
 
 
@@ -252,8 +260,8 @@ def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -
     for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
         offset = (
             entry
-            + pipe_layout.PEER_REQUEST_COUNTS_OFFSET
-            + index * pipe_layout.BYTES_PER_PEER_REPORT
+            + rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET
+            + index * rate_limit_layout.BYTES_PER_PEER_REPORT
         )
         slot_node = pipes.arena.u32(offset)
         if slot_node == node:
@@ -279,8 +287,8 @@ def _counts_by_peer(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int,
     for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
         offset = (
             entry
-            + pipe_layout.PEER_REQUEST_COUNTS_OFFSET
-            + index * pipe_layout.BYTES_PER_PEER_REPORT
+            + rate_limit_layout.PEER_REQUEST_COUNTS_OFFSET
+            + index * rate_limit_layout.BYTES_PER_PEER_REPORT
         )
         counter = pipes.arena.u64(offset + 16)
         if _is_peer_count_fresh(counter, now_ms):

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.tags import NODE_ID_MASK_IN_TAG_EPOCH, SharingTags
+from proxy.cluster.sharing_tags import NODE_ID_MASK_IN_TAG_EPOCH, SharingTags
 
 WALL = 1_700_000_000_000
 

@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.machine.certificates import generate_certificate
 from tests.support.streams.tls_handshake import handshake, phone_context
-from workers.streams.tickets import set_session_ticket_key
+from workers.streams.tls_tickets import set_session_ticket_key
 from workers.tables.streams import TLS_TICKET_KEY_BYTES
 
 
