@@ -467,7 +467,7 @@ class TopologyFilter:
 
         This is called for a request that has `forwarding.topology_hiding` set.
         """
-        raise NotImplementedError("only a topology filter sets relay.topology_hiding")
+        raise NotImplementedError("only a topology filter sets topology_hiding_state")
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
         """Apply topology hiding to a response that is about to be forwarded.

@@ -264,7 +264,8 @@ def test_attended_transfer_has_two_way_audio(anchored, rtp_endpoints) -> None:
         carol.register()
         _, packet, answer = establish_media_call(caller, bob, one, two)
         invite, _, consulted = establish_media_call(bob, carol, four, three)
-        tags = f"to-tag%3D{consulted.tag('To')}%3Bfrom-tag%3D{ReceivedSipMessage(invite.encode()).tag('From')}"
+        from_tag = ReceivedSipMessage(invite.encode()).tag("From")
+        tags = f"to-tag%3D{consulted.tag('To')}%3Bfrom-tag%3D{from_tag}"
         refer_to = f"carol@example.com?Replaces={consulted.get('call-id')}%3B{tags}"
         bob_dialog = Dialog.for_callee(packet, answer.tag("To"))
         refer(bob, bob_dialog, refer_to)

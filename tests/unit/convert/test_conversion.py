@@ -469,9 +469,9 @@ def test_processing_stops_after_a_digest_challenge(tmp_path, end):
     ("theirs", "ours"),
     [
         ("create_dialog();\n$DLG_timeout = 90;\nt_relay();", "set_dialog_timeout(request, 90)"),
-        ('if (is_in_subnet("$si", NETS)) t_relay();', "missing("),
+        ('if (is_in_subnet("$si", NETS)) t_relay();', "not_converted("),
         ('t_relay("0x01", "tcp:10.0.0.5");', '"sip:10.0.0.5;transport=tcp"'),
-        ("if (starts_with('1')) t_relay();", "if missing("),
+        ("if (starts_with('1')) t_relay();", "if not_converted("),
         ('if (registered("location", "$fu") == 1) t_relay();', "request.relay()"),
         ("send_reply(480, 'Call {{{ name }}}');", 'request.reply(480, "Call name")'),
         (

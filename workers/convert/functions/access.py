@@ -207,7 +207,7 @@ def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpre
         COMPARISON_PRECEDENCE + 1
     )
     return PythonExpression(
-        f'credential(request, "realm") == {realm}', BOOL_TYPE, COMPARISON_PRECEDENCE
+        f'credentials_field(request, "realm") == {realm}', BOOL_TYPE, COMPARISON_PRECEDENCE
     )
 
 

@@ -331,7 +331,7 @@ def _translate_isflagset(
     if scope.is_variable_assigned(f"saved {name}"):
         set_script_wide_flag(scope, f"looked up {name}")
         scope.constants["[tables.branch_flags] capacity"] = "100_000"
-        tests.append(f'has_stored_flag(request, "{name}"{target})')
+        tests.append(f'has_stored_branch_flag(request, "{name}"{target})')
     if tests and scope.is_variable_assigned(f"reset {name}"):
         scope.add_report_note(f"{format_expression(call)}: a binding's flag cannot be reset")
     return reduce(logical_or, (PythonExpression(test, BOOL_TYPE) for test in tests), flag)

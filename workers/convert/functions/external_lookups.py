@@ -160,7 +160,9 @@ def build_python_await_for_sql(statement: str, values: dict[str, str]) -> str:
     """Return the Python source that runs an SQL statement and awaits its result. That code rejects
     the request with 500 if the statement fails at a limit that only sipherd has.
     """
-    return f"checked(request, await {_build_python_call_for_sql(statement, values)})"
+    return (
+        f"raise_if_limit_exceeded(request, await {_build_python_call_for_sql(statement, values)})"
+    )
 
 
 def _report_sql_differences(scope: TranslationScope, statement: str) -> None:
@@ -224,7 +226,7 @@ def _emit_sql_result_assignments(scope: TranslationScope, call: Call, outputs: s
             skipped = '(None, "")' if call.name == "avp_db_query" else "(None,)"
             emit_push_sql_column_to_avp(scope, target, at, skipped if scope.is_kamailio else "")
         else:
-            others[target] = PythonExpression(f"cell(lookup_result, 0, {at})", ANY_TYPE)
+            others[target] = PythonExpression(f"sql_cell(lookup_result, 0, {at})", ANY_TYPE)
     emit_conditional_assignments(scope, PythonExpression("lookup_result.rows"), others)
 
 
@@ -239,11 +241,10 @@ def emit_push_sql_column_to_avp(
     if "$" in script_variable_name(variable):
         scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
         return
-    values = f'if_null(value, "<null>") for value in column(lookup_result, {column_index})'
+    values = f'if_null(value, "<null>") for value in sql_column(lookup_result, {column_index})'
     if skipped:
-        values = (
-            f"value for value in column(lookup_result, {column_index}) if value not in {skipped}"
-        )
+        column = f"sql_column(lookup_result, {column_index})"
+        values = f"value for value in {column} if value not in {skipped}"
     scope.emit_line(f"{avp_stack(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]")
 
 
@@ -426,7 +427,7 @@ def _emit_http_request(
         sent = as_str(translate_format_string(scope, body)).text
         code = f"http_post({url.text}, {sent}, timeout={timeout}, content_type={kind})"
     scope.constants["[lookups] answer_bytes"] = str(_MAX_HTTP_RESPONSE_BYTES)
-    scope.emit_line(f"lookup_result = checked(request, await request.{code})")
+    scope.emit_line(f"lookup_result = raise_if_limit_exceeded(request, await request.{code})")
 
 
 def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpression:

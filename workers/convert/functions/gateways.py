@@ -157,7 +157,7 @@ def _build_algorithm_argument(scope: TranslationScope, algorithm: str, set_name_
     """
     if algorithm == "4":
         declare_shared_table(scope, "round_robin", 0, may_grow=False)
-        return f"turn=next_turn(request, {set_name_code})"
+        return f"turn=next_round_robin_turn(request, {set_name_code})"
     if algorithm == "8" or (algorithm == "9" and not scope.is_kamailio):
         scope.constants[SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY] = ""
         selections = scope.script.calls("ds_select_dst", "ds_select_domain")

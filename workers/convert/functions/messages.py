@@ -248,7 +248,9 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
             )
         test = f"re.search({regex_literal(pattern)}, name, re.I)"
         names = f"[name for name in {received}.headers if {test}]"
-        return PythonExpression(f"remove_received({message}, {received}, {names})", BOOL_TYPE)
+        return PythonExpression(
+            f"remove_received_headers({message}, {received}, {names})", BOOL_TYPE
+        )
     if name.lower() == "route" and message == "request":
         scope.constants[SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE] = ""
         if scope.may_have_request_fact(
@@ -278,7 +280,9 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         for item in ("*", name.lower())
     )
     if is_added or call is not scope.current_call_if_result_unused:
-        return PythonExpression(f"remove_received({message}, {received}, [{code}])", BOOL_TYPE)
+        return PythonExpression(
+            f"remove_received_headers({message}, {received}, [{code}])", BOOL_TYPE
+        )
     scope.emit_line(f"del {message}.headers[{code}]")
     return TRUE_LITERAL
 

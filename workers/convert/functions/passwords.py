@@ -79,7 +79,7 @@ def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
         reason = "username_spec or password_spec is not set"
         return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
     user, password = (translate_variable(scope, item) for item in specs)
-    is_user = f'compare(credential(request, "username"), "==", {user.text})'
+    is_user = f'compare(credentials_field(request, "username"), "==", {user.text})'
     return (
         f"{_build_password_code(password, not scope.is_modparam_enabled('auth.calculate_ha1'))} "
         f'if {is_user} else ""'
@@ -123,7 +123,7 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
         return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY).text
     rest = "".join(f", {item} AS c{at}" for at, item in enumerate(loaded.values(), 1))
     rest += f" FROM {names[0]} WHERE {user} = :user"
-    values = {"user": 'credential(request, "user")'}
+    values = {"user": 'credentials_field(request, "user")'}
     if scope.is_modparam_enabled("auth_db.use_domain"):
         rest += f" AND {domain} = :realm"
         values["realm"] = realm_argument(scope, call).text
@@ -132,12 +132,12 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
         scope.emit_line(f"lookup_result = {query}")
     if len(secrets) > 1:
         *_, with_domain, without_domain = scope.emitted_nodes
-        has_domain = PythonExpression('credential(request, "domain")', STR_TYPE)
+        has_domain = PythonExpression('credentials_field(request, "domain")', STR_TYPE)
         scope.emitted_nodes[-2:] = [IfNode(has_domain, [with_domain], [without_domain])]
     for at, avp in enumerate(loaded, 1):
         emit_push_sql_column_to_avp(
             scope, avp, at, "(None,)" if scope.is_kamailio else '(None, "")'
         )
     return _build_password_code(
-        PythonExpression("cell(lookup_result, 0, 0)", ANY_TYPE), not is_plain
+        PythonExpression("sql_cell(lookup_result, 0, 0)", ANY_TYPE), not is_plain
     )

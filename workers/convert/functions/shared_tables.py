@@ -111,7 +111,7 @@ def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> Pytho
     if entry.default_value_code == "0":
         return PythonExpression(f"{entry.table}.increment({entry.key}, {by}{expiry})", INT_TYPE)
     arguments = f"{entry.table}, {entry.key}, {by}, {entry.default_value_code or None}{expiry}"
-    return PythonExpression(f"add_to_entry({arguments})", ANY_TYPE)
+    return PythonExpression(f"add_to_table_entry({arguments})", ANY_TYPE)
 
 
 def write_table_entry(
@@ -127,11 +127,11 @@ def write_table_entry(
         scope.skip_statement("Kamailio ignores it for a table without autoexpire")
     elif variable.variable_class == "shtex":
         value, seconds = f"{entry.table}.get({entry.key})", as_int(code).text
-        scope.emit_line(f"set_entry({entry.table}, {entry.key}, {value}, {seconds})")
+        scope.emit_line(f"set_table_entry({entry.table}, {entry.key}, {value}, {seconds})")
     elif code.kind == NONE_TYPE:
         scope.emit_line(f"{entry.table}.remove({entry.key})")
     elif code.kind in NULLABLE_TYPES:
-        scope.emit_line(f"set_entry({entry.table}, {entry.key}, {code.text})")
+        scope.emit_line(f"set_table_entry({entry.table}, {entry.key}, {code.text})")
     else:
         scope.emit_line(f"{entry.table}.set({entry.key}, {code.text})")
     if entry.expiry_s and not entry.is_expiry_reset_on_write and code.kind != NONE_TYPE:

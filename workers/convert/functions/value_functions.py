@@ -298,7 +298,9 @@ def _convert_json_get(scope: TranslationScope, call: Call) -> PythonExpression:
             translate_interpolated_string(scope, argument_text(scope, call, at)) for at in (0, 1)
         )
         is_quoted = call.name == "json_get_field"
-        code = f"non_null(item(json_field({document.text}, {key.text}, quoted={is_quoted})))"
+        code = (
+            f"non_null(item_or_none(json_field({document.text}, {key.text}, quoted={is_quoted})))"
+        )
         value = PythonExpression("found[0]", STR_TYPE)
     return emit_lookup_with_outputs(scope, code, {target: value})
 

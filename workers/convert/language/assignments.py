@@ -184,7 +184,9 @@ def _assign_dialog_variable(
 ) -> None:
     if scope.is_kamailio and code.text.lstrip("-").isdigit():
         scope.add_report_note("Kamailio rejects a number for $dlg_var(); here it is stored")
-    if re.search(r"(?:\.received|applied\(request\))\.(?:body|text)\b", code.text):
+    if re.search(
+        r"(?:\.received|message_with_applied_changes\(request\))\.(?:body|text)\b", code.text
+    ):
         scope.add_report_note("a large body is not stored: a dialog's variables hold 4,096 bytes")
     name = as_str(translate_format_string(scope, variable.argument.strip('"')))
     # Kamailio scripts may set it long before dlg_manage(), even for requests that they reject.

@@ -87,7 +87,7 @@ _CALL_WITH_DOCUMENTED_FAILURE_PATTERN: Final = re.compile(
     r"\b(?:t_relay\w*|forward|t_newtran|sanity_check|sipmsg_validate)\("
 )
 _FLAG_ASSIGNMENT_PATTERN: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = True')
-_UNSUPPORTED_CALL_PATTERN: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
+_UNSUPPORTED_CALL_PATTERN: Final = re.compile(r"not_converted\(['\"]\S+ !?\w+\(")
 
 
 def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
@@ -149,14 +149,14 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     scope.enclosing_conditions.pop()
     _report_dropped_if_branches(scope, statement, code, before)
     may_act = bool(_UNSUPPORTED_CALL_PATTERN.search(code.text)) or not is_side_effect_free(
-        PythonExpression(code.text.replace("missing(", "str("))
+        PythonExpression(code.text.replace("not_converted(", "str("))
     )
     scope.skip_reasons = scope.skip_reasons or ["no converted statement depends on this condition"]
     if code in (TRUE_LITERAL, FALSE_LITERAL) or (
         then and then == other and is_side_effect_free(code)
     ):
         scope.emitted_nodes += other if code == FALSE_LITERAL else then
-    elif "missing(" in code.text and not may_act and has_only_log_statements([*then, *other]):
+    elif "not_converted(" in code.text and not may_act and has_only_log_statements([*then, *other]):
         return  # an unsupported value that only guards logging must not fail the request
     elif then or other:
         after, scope.flow_state = scope.flow_state, before

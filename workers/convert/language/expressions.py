@@ -210,7 +210,7 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
             report_mixed_operand_types(scope, value)
         return concatenate([left, right])
     kind = ANY_TYPE if is_unsupported(left) else STR_OR_INT_TYPE
-    return PythonExpression(f"plus({left.text}, {right.text})", kind)
+    return PythonExpression(f"add_or_concatenate({left.text}, {right.text})", kind)
 
 
 def _translate_arithmetic(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:

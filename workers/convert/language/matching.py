@@ -75,7 +75,9 @@ def translate_regex_match(
         )
     text = as_str(left).text
     if not scope.is_kamailio and left.kind in NULLABLE_TYPES:  # there, null matches no pattern
-        text = left.text if left.kind == OPTIONAL_STR_TYPE else f"transform({left.text}, str)"
+        text = (
+            left.text if left.kind == OPTIONAL_STR_TYPE else f"apply_unless_null({left.text}, str)"
+        )
     test = PythonExpression(f"matches({text}, {pattern.text})", BOOL_TYPE)
     if scope.is_kamailio or expression.kind not in NULLABLE_TYPES:
         return test

@@ -403,7 +403,7 @@ class TranslationScope:
         """
         text = code.text if code.precedence < NOT_PRECEDENCE else code.text.removeprefix("not ")
         if is_unsupported(PythonExpression(text)):
-            self.emit_line(f"raise NotImplementedError{text.removeprefix('missing')}")
+            self.emit_line(f"raise NotImplementedError{text.removeprefix('not_converted')}")
         elif not is_side_effect_free(code):
             *before, last = split_outside_brackets(text, (" or ",))
             line = SimpleStatementNode(
@@ -470,7 +470,9 @@ class TranslationScope:
         """Report an unsupported construct and return code that fails the request with 500."""
         short = construct if len(construct) < 58 else construct[:54] + "..."
         self.add_report_note(f"{short}: {reason}", severity)
-        return PythonExpression(f"missing({self._string_literal_with_location(short)})", ANY_TYPE)
+        return PythonExpression(
+            f"not_converted({self._string_literal_with_location(short)})", ANY_TYPE
+        )
 
     def add_report_note(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Add a note on the current script statement to the conversion report.

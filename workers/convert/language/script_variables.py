@@ -225,7 +225,9 @@ def read_script_variable(
     code = _read_scalar_variable(scope, variable, name, initial)
     if variable.variable_class == "json":
         path = variable.argument[len(script_variable_name(variable)) :]
-        return PythonExpression(f"item({build_json_field(scope, code, path, '/')})", ANY_TYPE)
+        return PythonExpression(
+            f"item_or_none({build_json_field(scope, code, path, '/')})", ANY_TYPE
+        )
     return code
 
 
@@ -296,7 +298,7 @@ def _read_avp_stack(
     scope: TranslationScope, variable: ParsedVariable, name: str
 ) -> PythonExpression:
     if variable.subscript == "*":
-        return PythonExpression(f"joined({avp_stack(scope, variable)})", OPTIONAL_STR_TYPE)
+        return PythonExpression(f"join_values({avp_stack(scope, variable)})", OPTIONAL_STR_TYPE)
     index = ""
     if variable.subscript not in ("", "0"):
         avp_stack(scope, variable)

@@ -94,7 +94,9 @@ def build_periodic_functions(
             (first, last, converted if entry.verdict == VERDICT_CONVERTED else entry)
             for first, last, entry in own_report.verdicts_with_line_ranges
         ]
-        is_sensitive = re.search(r"\bawait |\.increment\(|add_to_entry\(|\.send_request\(", body)
+        is_sensitive = re.search(
+            r"\bawait |\.increment\(|add_to_table_entry\(|\.send_request\(", body
+        )
         if not seconds and (is_sensitive or ".table(" in body):
             row, severity = block.first_line, SEVERITY_ROUTING if is_sensitive else SEVERITY_MINOR
             report.record_verdict(row, row, VERDICT_NEEDS_DECISION, _ON_START_NOTE, severity)

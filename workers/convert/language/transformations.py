@@ -133,7 +133,7 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
         for key, name in _URI_PARTS.items()
     },
     "uri.port": _substring_transformation(
-        'transform(uri_part({0}, "port"), number_of)', kind=OPTIONAL_INT_TYPE
+        'apply_unless_null(uri_part({0}, "port"), number_of)', kind=OPTIONAL_INT_TYPE
     ),
     "uri.param": _substring_transformation('uri_param({0}, {1}, "")', "s"),
     "uri.transport": _substring_transformation('uri_param({0}, "transport", "")'),
@@ -273,7 +273,7 @@ def _apply_transformation(
     ):
         return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)
     function = f"lambda text: {filled(PythonExpression('text', STR_TYPE)).text}"
-    return PythonExpression(f"transform({code.text}, {function})", kind)
+    return PythonExpression(f"apply_unless_null({code.text}, {function})", kind)
 
 
 def build_substitution(

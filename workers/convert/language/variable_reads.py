@@ -54,7 +54,7 @@ _SCHEME_TRANSPORT_EXPR: Final = '"tls" if request.original_uri.scheme == "sips" 
 _LIST_HEADER_PATTERN: Final = re.compile(
     r"(?i)v|via|(?:record-)?route|m|contact|diversion|p-\w+-identity|.*\$.*"
 )
-_SECOND_VIA_HEADER_EXPR: Final = 'item(MESSAGE.headers.get_all("Via", split=True), 1)'
+_SECOND_VIA_HEADER_EXPR: Final = 'item_or_none(MESSAGE.headers.get_all("Via", split=True), 1)'
 _PYTHON_FOR_MESSAGE_VARIABLES: Final = f"""
 str(MESSAGE.from_uri) | {STR_TYPE} | fu from from.uri
 uri_user(MESSAGE.from_uri) or None | {OPTIONAL_STR_TYPE} | fU from.user
@@ -127,11 +127,11 @@ request.transport | {STR_TYPE} | pr proto socket_in(proto)
 request.socket.rpartition(":")[0].strip("[]") | {STR_TYPE} | Ri socket_in(ip)
 int(request.socket.rpartition(":")[2]) | {INT_TYPE} | Rp socket_in(port)
 request.transport + ":" + request.socket | {STR_TYPE} | socket_in
-credential(request, "user") | {OPTIONAL_STR_TYPE} | au auth.user
-credential(request, "username") | {OPTIONAL_STR_TYPE} | aU
-credential(request, "domain") | {OPTIONAL_STR_TYPE} | ad auth.domain
-credential(request, "realm") | {OPTIONAL_STR_TYPE} | ar auth.realm
-credential(request, "uri") | {OPTIONAL_STR_TYPE} | adu
+credentials_field(request, "user") | {OPTIONAL_STR_TYPE} | au auth.user
+credentials_field(request, "username") | {OPTIONAL_STR_TYPE} | aU
+credentials_field(request, "domain") | {OPTIONAL_STR_TYPE} | ad auth.domain
+credentials_field(request, "realm") | {OPTIONAL_STR_TYPE} | ar auth.realm
+credentials_field(request, "uri") | {OPTIONAL_STR_TYPE} | adu
 accounting_user(request) | {STR_TYPE} | Au
 accounting_user(request).rpartition("@")[0] | {STR_TYPE} | AU
 request.dialog and ("downstream" if request.from_caller else "upstream") | str | None | DLG_dir
@@ -155,7 +155,7 @@ _PYTHON_FOR_OPENSIPS_VARIABLES: Final = f"""
 port_of(request.original_uri) | {INT_TYPE} | op
 request.original_uri.params.get("transport", {_SCHEME_TRANSPORT_EXPR}) | {STR_TYPE} | oP
 decode(MESSAGE.body) or None | {OPTIONAL_STR_TYPE} | rb
-item(MESSAGE.headers.get_all("Contact", split=True)) | {OPTIONAL_STR_TYPE} | ct
+item_or_none(MESSAGE.headers.get_all("Contact", split=True)) | {OPTIONAL_STR_TYPE} | ct
 """
 
 
@@ -183,7 +183,7 @@ def python_for_received_message(scope: TranslationScope) -> str:
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return "reply.received"
     return (
-        "applied(request)"
+        "message_with_applied_changes(request)"
         if scope.is_variable_assigned(MSG_APPLY_CHANGES_USED_MARKER)
         else "request.received"
     )
@@ -259,9 +259,9 @@ def _translate_sip_header_read(
         return PythonExpression(f"{headers}.get({name.text})", OPTIONAL_STR_TYPE)
     if variable.subscript == "*":
         separator = ', ","' if scope.is_kamailio else ""
-        return PythonExpression(f"joined({lines}{separator})", OPTIONAL_STR_TYPE)
+        return PythonExpression(f"join_values({lines}{separator})", OPTIONAL_STR_TYPE)
     return PythonExpression(
-        f"item({lines}, {translate_index(scope, variable.subscript)})", OPTIONAL_STR_TYPE
+        f"item_or_none({lines}, {translate_index(scope, variable.subscript)})", OPTIONAL_STR_TYPE
     )
 
 
@@ -323,11 +323,11 @@ def _translate_sql_result(
     name, _, selector = variable.argument.replace(" ", "").partition("=>")
     result = f"request.values.get({sql_result_key(name)})"
     if selector == "rows":
-        return PythonExpression(f"len(column({result}, 0))", INT_TYPE)
+        return PythonExpression(f"len(sql_column({result}, 0))", INT_TYPE)
     if not (match := re.fullmatch(r"\[([^,]+),([^,]+)\]", selector)):
         return None
     row, column = (translate_index(scope, group) for group in match.groups())
-    return PythonExpression(f"cell({result}, {row}, {column})", ANY_TYPE)
+    return PythonExpression(f"sql_cell({result}, {row}, {column})", ANY_TYPE)
 
 
 def _translate_avp_count(

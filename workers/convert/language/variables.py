@@ -185,7 +185,9 @@ def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
         "{}" if item is None else re.sub("[{}]", r"\g<0>\g<0>", item) for item in texts
     )
     arguments = ", ".join(item.text for item in values)
-    return PythonExpression(f"fill({quote_python_string(template)}, {arguments})", STR_TYPE)
+    return PythonExpression(
+        f"format_with_nulls({quote_python_string(template)}, {arguments})", STR_TYPE
+    )
 
 
 def translate_interpolated_string(scope: TranslationScope, text: str) -> PythonExpression:

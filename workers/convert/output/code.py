@@ -80,7 +80,7 @@ _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
             " auth_error failure_status is_timeout port_of find_contacts is_first_hop"
-            " is_gateway has_stored_flag display_name with_uri_part"
+            " is_gateway has_stored_branch_flag display_name with_uri_part"
             " is_myself is_nat_contact nat_test .get .get_all .table"
             " .is_local .is_local_domain .find_gateway .check_source_address .profile_size .lower"
             " .upper .startswith .endswith .strip .lstrip .rstrip .split .join .partition .find"
@@ -260,7 +260,7 @@ def int_literal_value(value: PythonExpression) -> int | None:
 
 def is_unsupported(value: PythonExpression) -> bool:
     """Return True if generated code is only the placeholder for an unsupported script construct."""
-    return bool(re.fullmatch(rf"missing\((?:{STRING_LITERAL_REGEX})\)", value.text))
+    return bool(re.fullmatch(rf"not_converted\((?:{STRING_LITERAL_REGEX})\)", value.text))
 
 
 def without_trailing_or_none(value: PythonExpression) -> PythonExpression:

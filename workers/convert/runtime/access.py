@@ -109,7 +109,7 @@ def as_awaitable(value: Any) -> Any:
     return value
 
 
-def checked(request: sipherd.Server, result: Any) -> Any:
+def raise_if_limit_exceeded(request: sipherd.Server, result: Any) -> Any:
     """Return the result of an SQL statement or HTTP request, or raise RuntimeError if it hit a
     limit that only sipherd has: result size, number of lookups or SQL timeout. The SIP request then
     gets 500, because treating the failure as "not found" could let it pass a blocklist. A BYE

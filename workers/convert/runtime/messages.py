@@ -41,7 +41,7 @@ def insert_header(message: sipherd.Request | sipherd.Reply, name: str, value: st
         message.headers.append(name, line)
 
 
-def remove_received(message: Any, original: sipherd.Snapshot, names: list[str]) -> bool:
+def remove_received_headers(message: Any, original: sipherd.Snapshot, names: list[str]) -> bool:
     """Implement `remove_hf()`: remove the headers `names` as they were received. Lines that the
     policy has added are kept. `original` is the message as it was received.
     """
@@ -158,7 +158,7 @@ def registered_contact(request: sipherd.Request, target: Any) -> Any:
     return contact if contact and contact.aor and not is_cleared else None
 
 
-def has_stored_flag(request: sipherd.Request, name: str, target: Any = None) -> bool:
+def has_stored_branch_flag(request: sipherd.Request, name: str, target: Any = None) -> bool:
     """Return True if the branch flag `name` was set when the contact that `lookup()` found was
     registered. `save_with_flags()` stores these flags.
     """

@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from workers.convert.runtime.access import checked
-from workers.convert.runtime.values import cell, uri_part
+from workers.convert.runtime.access import raise_if_limit_exceeded
+from workers.convert.runtime.values import sql_cell, uri_part
 
 if TYPE_CHECKING:
     import sipherd
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     RELAY_OPTIONS: dict[str, Any] = {}
 
 
-def missing(what: str) -> Any:
+def not_converted(what: str) -> Any:
     """Raise NotImplementedError for an unconverted script construct, so that the request gets a
     500.
     """
@@ -61,7 +61,9 @@ def lookup(
     if removes_routes:
         request.remove_routes()
     first = contacts[0]
-    if not (IS_KAMAILIO or has_received(first) or first.path) and request.values.get("destination"):
+    if not (IS_KAMAILIO or has_received_address(first) or first.path) and request.values.get(
+        "destination"
+    ):
         first.next_hop = current_target(request).next_hop  # OpenSIPS keeps $du
     request.uri, request.values["destination"] = first.uri, first
     request.values["socket"] = None  # a contact has its own
@@ -75,7 +77,7 @@ def set_uri_from_row(request: sipherd.Request, result: sipherd.SqlResult) -> boo
     """Set the Request-URI from the first row of an SQL result. The row holds either a URI, or a
     user and a domain. Return False if there is no row, or it has a NULL.
     """
-    cells = [cell(result, 0, index) for index in range(len(result.first))]
+    cells = [sql_cell(result, 0, index) for index in range(len(result.first))]
     uri = "" if None in cells else "@".join(map(str, cells))
     if uri:
         request.uri = uri if re.match("sips?:", uri, re.I) else f"sip:{uri}"
@@ -128,7 +130,7 @@ def remove_uri_param(uri: sipherd.Uri, name: str) -> sipherd.Uri:
     return sipherd.Uri(re.sub(rf"(?i);{name}(?:=[^;?]*)?(?=[;?]|$)(?!.*@)", "", str(uri)))
 
 
-def has_received(contact: sipherd.Target) -> bool:
+def has_received_address(contact: sipherd.Target) -> bool:
     """Return True if OpenSIPS or Kamailio would have stored the source address of this contact's
     REGISTER ("received"). Their `lookup()` then uses that address as the next hop (`$du`).
     """
@@ -140,7 +142,7 @@ def destination_uri(request: sipherd.Request) -> str | None:
     destination = request.values.get("destination")
     if isinstance(destination, sipherd.Target):
         path = re.search("<(.*?)>", destination.path or "")
-        received = f"sip:{destination.received}" if has_received(destination) else None
+        received = f"sip:{destination.received}" if has_received_address(destination) else None
         destination = destination.next_hop or (path[1] if path else received)
     elif not destination and request.has_route:
         destination = request.next_hop
@@ -163,7 +165,7 @@ def current_target(request: sipherd.Request) -> sipherd.Target:
     if not isinstance(target, sipherd.Target):
         target = sipherd.Target(uri, next_hop=getattr(target, "uri", target) or None)
     elif (target.uri.host, target.uri.port) != (uri.host, uri.port) and (
-        "attempts" in request.values or not (has_received(target) or target.path)
+        "attempts" in request.values or not (has_received_address(target) or target.path)
     ):
         target = sipherd.Target(uri, next_hop=target.next_hop)
     elif target.uri != uri:
@@ -224,7 +226,7 @@ def save_first_target(request: sipherd.Request) -> None:
     request.values.setdefault("first_target", (request.uri, destination, next_hop))
 
 
-def take_targets(request: sipherd.Request) -> list[sipherd.Target]:
+def pop_relay_targets(request: sipherd.Request) -> list[sipherd.Target]:
     """Return all targets to relay to: the current destination, then the branches added by
     `append_branch()` or `lookup()`. Those branches are removed from the request, so that they are
     used only once.
@@ -252,7 +254,7 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
     if options and request.method != "INVITE":  # fr_timer limits the whole transaction
         options = options | {"timeout": options.get("response_timeout")}
     if isinstance(destination, sipherd.Target) or targets or "branches" in values:
-        targets = targets or take_targets(request)
+        targets = targets or pop_relay_targets(request)
         for target in targets:
             if not (target.next_hop or target.aor) and ignores_maddr(request, target.uri):
                 target.next_hop = remove_uri_param(target.uri, "maddr")
@@ -277,7 +279,7 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
     values = request.values
     targets: list[sipherd.Target] = []
     first_index = values.get("branch_count", 0)
-    for target in take_targets(request):
+    for target in pop_relay_targets(request):
         values["branch_count"] = first_index + len(targets)
         saved = request.save_changes()
         request.uri, values["destination"], values["contact"] = target.uri, target, target
@@ -420,7 +422,7 @@ def load_balance(request: sipherd.Request, name: str, resources: str, skip: Any)
     return next_gateway(request)
 
 
-def next_turn(request: sipherd.Request, name: str) -> int:
+def next_round_robin_turn(request: sipherd.Request, name: str) -> int:
     """Increment the round robin counter of a gateway set and return its previous value. All workers
     share the counter.
     """
@@ -510,7 +512,9 @@ async def is_gateway_of_type(
         return False
     statement = "SELECT address FROM dr_gateways WHERE type = :type AND address LIKE :host"
     query = request.sql_query(statement, type=gateway_type, host=f"%{gateway.uri.host}%")
-    for row in checked(request, await query).rows:  # several gateways may share the address
+    for row in raise_if_limit_exceeded(
+        request, await query
+    ).rows:  # several gateways may share the address
         try:
             uri = sipherd.Uri(re.sub("(?i)^(?!sips?:)", "sip:", row["address"]))
         except ValueError:  # a malformed row is not a gateway

@@ -44,7 +44,7 @@ def if_null(value: Any, default: Any) -> Any:
     return default if value is None else value
 
 
-def fill(template: str, *values: Any) -> str:
+def format_with_nulls(template: str, *values: Any) -> str:
     """Format `values` into a template, printing None as "<null>" as OpenSIPS and Kamailio do."""
     return template.format(*(if_null(value, "<null>") for value in values))
 
@@ -79,7 +79,7 @@ def compare(left: Any, sign: str, right: Any) -> bool:
     return ("<" if left < right else ">" if left > right else "=") in sign
 
 
-def plus(left: Any, right: Any) -> str | int:
+def add_or_concatenate(left: Any, right: Any) -> str | int:
     """Implement the script operator `+`: add if `left` is an integer, otherwise concatenate."""
     return left + number_of(right) if isinstance(left, int) else text_of(left) + text_of(right)
 
@@ -107,12 +107,12 @@ def non_null(value: Any) -> list[Any]:
     return [] if value is None else [value]
 
 
-def joined(values: list[Any], separator: str = ", ") -> str | None:
+def join_values(values: list[Any], separator: str = ", ") -> str | None:
     """Implement the script index `[*]`: join all values into one string; None if there are none."""
     return separator.join(map(str, values)) if values else None
 
 
-def item(values: list[Any], index: int = 0) -> Any:
+def item_or_none(values: list[Any], index: int = 0) -> Any:
     """Return the item of a list at an index, or None if the index is out of range."""
     return values[index] if -len(values) <= index < len(values) else None
 
@@ -150,7 +150,7 @@ def avps(request: sipherd.Request, name: str) -> list[Any]:
 
 def avp(request: sipherd.Request, name: str, index: int = 0) -> Any:
     """Read `$(avp(name)[index])`; return None if the AVP has no value at that index."""
-    return item(avps(request, name), index)
+    return item_or_none(avps(request, name), index)
 
 
 def push_avp(request: sipherd.Request, name: str, value: Any) -> None:
@@ -170,7 +170,7 @@ def delete_avp(stack: list[Any], every: bool) -> bool:
 
 def xavp(request: sipherd.Request, name: str, field: str, index: int = 0) -> Any:
     """Read `$xavp(name[index]=>field)`; return None if it is not set."""
-    return item((avp(request, name, index) or {}).get(field, []))
+    return item_or_none((avp(request, name, index) or {}).get(field, []))
 
 
 def set_xavp(
@@ -235,7 +235,7 @@ def dialog_state(request: sipherd.Request) -> int | None:
     return states.index("terminated" if request.method == "BYE" else request.dialog.state) + 1
 
 
-def set_entry(table: sipherd.Table, key: str, value: Any, seconds: int | None = None) -> None:
+def set_table_entry(table: sipherd.Table, key: str, value: Any, seconds: int | None = None) -> None:
     """Implement `$sht(table=>key) = value`; a value of None removes the entry."""
     if value is None:
         table.remove(key)
@@ -248,7 +248,7 @@ def cache_value(text: str) -> str | int:
     return int(text) if re.fullmatch(r"0|-?[1-9][0-9]{0,8}", text) else text
 
 
-def add_to_entry(
+def add_to_table_entry(
     table: sipherd.Table, key: str, by: int, initial: int | None, **expiry: Any
 ) -> int | None:
     """Implement `$shtinc()` and `$shtdec()`: add `by` to a table entry and return the new value.
@@ -261,14 +261,14 @@ def add_to_entry(
 # -- the message ----------------------------------------------------------------------------------
 
 
-def applied(request: sipherd.Request) -> Any:
+def message_with_applied_changes(request: sipherd.Request) -> Any:
     """Return the message that the script's variables read from: the request as of the last
     `msg_apply_changes()`, or as it was received if that was never called.
     """
     return request.values.get("applied changes") or request.received
 
 
-def credential(request: sipherd.Request, name: str) -> str | None:
+def credentials_field(request: sipherd.Request, name: str) -> str | None:
     """Return one parameter, such as "username", of the request's digest credentials.
 
     After authentication, "user" and "realm" are the verified ones. Otherwise, if the credentials
@@ -375,7 +375,7 @@ def has_codec(sdp: str, names: str) -> bool:
 # -- transformations ------------------------------------------------------------------------------
 
 
-def transform(value: Any, function: Any) -> Any:
+def apply_unless_null(value: Any, function: Any) -> Any:
     """Apply a script transformation: call `function` with the value as a string. None (the script's
     null) is returned unchanged.
     """
@@ -392,7 +392,7 @@ def substring(text: str, start: int, length: int) -> str | None:
 def field_at(value: Any, index: int, separator: str, default: str | None = None) -> str | None:
     """Implement `{s.select,index,separator}`: split a value and return one field, or `default`."""
     fields = str(value).split(separator)
-    return None if value is None else if_null(item(fields, index), default)
+    return None if value is None else if_null(item_or_none(fields, index), default)
 
 
 def index_of(position: int) -> int | None:
@@ -601,24 +601,24 @@ def sql_number(value: Any) -> int | float | None:
     return float(value) if "." in str(value) else to_int(value)
 
 
-def column(result: sipherd.SqlResult | None, index: int) -> list[Any]:
+def sql_column(result: sipherd.SqlResult | None, index: int) -> list[Any]:
     """Return the values in column `index` of an SQL result, one per row, each as an int, a str or
     None.
     """
-    values = [item([*row.values()], index) for row in (result.rows if result else [])]
+    values = [item_or_none([*row.values()], index) for row in (result.rows if result else [])]
     values = [decode(value) if isinstance(value, bytes) else value for value in values]
     values = ["ft"[value] if isinstance(value, bool) else value for value in values]  # PostgreSQL's
-    return [value if isinstance(value, int) else transform(value, str) for value in values]
+    return [value if isinstance(value, int) else apply_unless_null(value, str) for value in values]
 
 
-def cell(result: sipherd.SqlResult | None, row: int, index: int) -> Any:
+def sql_cell(result: sipherd.SqlResult | None, row: int, index: int) -> Any:
     """Implement `$dbr(result=>[row,index])`: return one cell of an SQL result, or None."""
-    return item(column(result, index), row)
+    return item_or_none(sql_column(result, index), row)
 
 
 def xavp_rows(result: sipherd.SqlResult) -> list[dict[str, list[Any]]]:
     """Convert the rows of an SQL result to XAVP values: one dict per row, keyed by column name."""
-    columns = {name: column(result, at) for at, name in enumerate(result.first)}
+    columns = {name: sql_column(result, at) for at, name in enumerate(result.first)}
     return [{name: [columns[name][at]] for name in row} for at, row in enumerate(result.rows)]
 
 
