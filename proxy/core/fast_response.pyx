@@ -381,7 +381,9 @@ cdef bint headers_match_request(
             if via < 0:
                 return False
             if via == request._first_line_by_header_id[VIA] - 1:
-                i = skip_if_equal(p, i, end, forwarding.top_via, 0, <int>PyBytes_GET_SIZE(forwarding.top_via))
+                i = skip_if_equal(
+                    p, i, end, forwarding.top_via, 0, <int>PyBytes_GET_SIZE(forwarding.top_via)
+                )
             else:
                 i = skip_if_equal(p, i, end, q, request.value_start[via], request.value_end[via])
             if i < 0:

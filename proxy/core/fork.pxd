@@ -40,7 +40,8 @@ cdef class Fork(ResponseContext):
     cdef public double response_timeout_s
     cdef public bint continues_after_6xx
     cdef init_fork(
-        self, ForkOwner owner, WorkerContext worker, ForwardingState forwarding, Transaction server_transaction
+        self, ForkOwner owner, WorkerContext worker, ForwardingState forwarding,
+        Transaction server_transaction
     )
     @cython.locals(groups=list)
     cpdef start(self, list targets, double now)
@@ -56,7 +57,8 @@ cdef class Fork(ResponseContext):
     cpdef start_branch(self, Target target, int max_breadth, double now)
     cpdef on_branch_resolved(self, Branch branch, object dns_result)
     @cython.locals(
-        worker=WorkerContext, forwarding=ForwardingState, address=Address, listener=int, via_branch=bytes,
+        worker=WorkerContext, forwarding=ForwardingState, address=Address, listener=int,
+        via_branch=bytes,
         datagram=bytes, attempt=int, denied=int, call="unsigned int",
     )
     cpdef send_branch(self, Branch branch, double now)

@@ -714,7 +714,7 @@ class Fork(ResponseContext):
             owner.on_peer_takeover()
 
     def time_out_open_branches(self, now: float) -> None:
-        """Give up all unanswered branches, because the timeout that the policy gave `forwarding`
+        """Give up all unanswered branches, because the timeout that the policy gave `relay()`
         expired.
         """
         if self.final_status or (

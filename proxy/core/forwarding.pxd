@@ -71,7 +71,9 @@ cdef class ForwardingState:
     cdef public bytes path_flow_tokens
     cdef public bint strips_path_from_response
     cdef public object topology_hiding_state
-    cpdef init_forwarding_state(self, WorkerContext worker, Message message, Address source, int listener)
+    cpdef init_forwarding_state(
+        self, WorkerContext worker, Message message, Address source, int listener
+    )
     @cython.locals(source=Address)
     cpdef bytes top_via_with_received(self)
     cpdef HeaderChanges header_changes(self)
@@ -122,7 +124,9 @@ cdef class ForwardingState:
     cdef bint _must_replace_contact(self, Target target) except -1
     @cython.locals(uri=Uri)
     cdef restore_caller_contact(self)
-    @cython.locals(signer=BranchAndRouteSigner, call_id=bytes, real_address=bytes, contact=bytes, tokens=bytes)
+    @cython.locals(
+        signer=BranchAndRouteSigner, call_id=bytes, real_address=bytes, contact=bytes, tokens=bytes
+    )
     cdef bytes _build_route_params(self, Target target)
     @cython.locals(message=Message, name_addrs=list)
     cpdef rewrite_in_dialog_from_to(self)

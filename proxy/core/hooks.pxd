@@ -21,9 +21,12 @@ cdef class Feature:
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
     cpdef bint method_triggers_push_notification(self, str method) except -1
     cpdef Target target_encoded_in_own_route_entry(self, ForwardingState forwarding)
-    cpdef on_relay_to_default_target(self, ForwardingState forwarding, Target target, bint has_own_route)
+    cpdef on_relay_to_default_target(
+        self, ForwardingState forwarding, Target target, bint has_own_route
+    )
     cpdef int check_destination(
-        self, ForwardingState forwarding, Target target, Address address, bint is_from_dns) except -1
+        self, ForwardingState forwarding, Target target, Address address,
+        bint is_from_dns) except -1
     cpdef before_relay(self, object request, list targets)
     cpdef object create_fork(self, ForwardingState forwarding)
     cpdef bytes on_invite_still_ringing(self, ForwardingState forwarding, long long deadline)

@@ -34,7 +34,9 @@ cdef class ProxyRequest(ServerRequest):
     @cython.locals(phrase=bytes)
     cpdef reply(self, int status, object reason=*, object headers=*, object body=*)
     cpdef drop(self)
-    cpdef RelayOutcome relay(self, list targets=*, object timeout=*, object silence=*, bint ring_on=*)
+    cpdef RelayOutcome relay(
+        self, list targets=*, object timeout=*, object silence=*, bint ring_on=*
+    )
     @cython.locals(observer=DialogObserver)
     cdef Dialog _dialog(self)
 

@@ -250,7 +250,7 @@ class ProxyRequest(ServerRequest):
 
 
 def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
-    """Validate the targets that a policy passes to `forwarding`. Raise TypeError if one is not a
+    """Validate the targets that a policy passes to `relay()`. Raise TypeError if one is not a
     `Target`, and ValueError if its socket is not one of this server's listeners.
     """
     for target in targets:

@@ -8,7 +8,9 @@ from proxy.sip.uri cimport parse_uri
 cdef int TARGET_DENIED_AS_TOLL_FRAUD_FLAG, REASON, WARNING
 
 @cython.locals(fields=dict)
-cpdef dict record_rejection(ForwardingState forwarding, Branch branch, bytes rejected_by, int status, bytes phrase)
+cpdef dict record_rejection(
+    ForwardingState forwarding, Branch branch, bytes rejected_by, int status, bytes phrase
+)
 cpdef dict record_branch_failure(ForwardingState forwarding, Branch branch)
 cpdef bint is_challenge_meant_for_caller(ForwardingState forwarding, Branch branch) except -1
 @cython.locals(response=Message)

@@ -69,7 +69,9 @@ cdef class ServerRequest(PolicyRunner):
     cpdef bint _passes_forwarding_checks(self) except *
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
     cpdef bint ensure_transaction(self) except *
-    @cython.locals(worker=WorkerContext, forwarding=ForwardingState, observer=DialogObserver, fork=Fork)
+    @cython.locals(
+        worker=WorkerContext, forwarding=ForwardingState, observer=DialogObserver, fork=Fork
+    )
     cpdef bint create_fork(self) except *
     @cython.locals(port=int)
     cpdef bint _hand_over_to_call_id_owner(self) except *

@@ -23,4 +23,6 @@ cdef bint _is_own_record_route(ServerIdentity identity, Uri uri) except *
 @cython.locals(cookie=bytes, did=bytes)
 cdef bint _has_valid_route_cookie(ForwardingState forwarding, Uri uri) except *
 @cython.locals(message=Message, signer=BranchAndRouteSigner, call_id=bytes)
-cdef bint _verify_route_cookie(ForwardingState forwarding, bytes data, Py_ssize_t offset, bytes did) except -1
+cdef bint _verify_route_cookie(
+    ForwardingState forwarding, bytes data, Py_ssize_t offset, bytes did
+) except -1

@@ -44,7 +44,8 @@ cdef tuple _callee_nat_header_edits(
     WorkerContext worker, Message response, Address source, int listener
 )
 @cython.locals(
-    forwarding=ForwardingState, observer=DialogObserver, target=Target, address=Address, out_listener=int,
+    forwarding=ForwardingState, observer=DialogObserver, target=Target, address=Address,
+    out_listener=int,
     branch=bytes,
 )
 cpdef bint forward_ack_fast(

@@ -36,7 +36,9 @@ cdef class LoadShedder:
     cdef double smoothed_load_by_kind[6]
     cpdef apply_settings(self, object rules)
     cpdef observe_queue_delay(self, double oldest_age_s, double queue_delay_s, double now)
-    cpdef update_stale_message_cutoffs(self, double oldest_age_s, double queue_delay_s, long long now_ns)
+    cpdef update_stale_message_cutoffs(
+        self, double oldest_age_s, double queue_delay_s, long long now_ns
+    )
     cpdef classify_message_age(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
     cpdef _update_shed_fraction(self, double now)

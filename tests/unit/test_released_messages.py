@@ -55,7 +55,7 @@ NUMBERS = {
 LAYOUTS = (
     "changes=301437414 shared_cluster_state=3038542255 draining_calls=3934850383 "
     "event_ring=2729749060 flows=1963606770 gateway_table=3869822911 inbox=1260729882 "
-    "nonce_table=2671016540 shared_byte_string=1178491617 pipe_layout=1951450741 "
+    "nonce_table=2671016540 shared_byte_string=1178491617 rate_limit_layout=1951450741 "
     "process_table=2802602226 profile_table=313646875 shared_row_lists=915271715 "
     "shards=3424246711 flood_sources=3461180365 worker_table=336766974"
 )  # CRC-32 of each shared file's layout
@@ -65,9 +65,9 @@ KINDS = (
 )
 STATISTICS = Path(__file__).parents[1] / "released" / "statistics.txt"
 RELEASED_MESSAGES = {
-    "Hello": "0100000000000000 0200000000000000 0300000000000000 0400000000000000 0200 01 02"
+    "HelloMessage": "0100000000000000 0200000000000000 0300000000000000 0400000000000000 0200 01 02"
     "6d61726b206f66206120736563726574",
-    "Welcome": "0900000000000000 0a00000000000000 01",
+    "WelcomeMessage": "0900000000000000 0a00000000000000 01",
     "ReplicationAck": "0700000000000000 2000 01 00",
     "SnapshotRequest": "0400000000000000 0010 0001020304050607",
     "SnapshotEnd": "0100000000000000 0200000000000000 ffffffffffffffff",

@@ -13,7 +13,7 @@ from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.b2bua.bridge_manager import enable_bridging
+from proxy.features.b2bua.bridges import enable_bridging
 from proxy.features.blf.notify import NotifySender
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
 from proxy.features.pickup.call_pickup import add_pickup_branch

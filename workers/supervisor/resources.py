@@ -281,22 +281,15 @@ class SupervisorResources:
         signals.init_child_signals()
         faulthandler.enable(all_threads=False)
         faulthandler.register(signals.DUMP_STACK_SIGNAL, all_threads=False)
-        os.close(self.supervisor_liveness_pipe[1])
-        os.close(self.readiness_pipe[0])
-        self.log_output.pipe.close_read_end_in_child()
-        for sibling in siblings:
-            if sibling is not slot and sibling.stop_fd >= 0:
-                os.close(sibling.stop_fd)
+        self._close_supervisor_fds(slot, siblings)
         now = int(time.time())
         self.tables.process_table.claim_row(
             slot.row, os.getpid(), slot.process_title, now, VERSION, INSTALLATION_DIRECTORY
         )
         process_counters = self.tables.process_table.counters(slot.row)
         generation = next(item for item in generations if slot.generation in {0, item.number})
-        sockets, neighbours = (
-            self._worker_socket_fds(slot, generation, 0),
-            self._worker_socket_fds(slot, generation, 1),
-        )
+        sockets = self._worker_socket_fds(slot, generation, 0)
+        neighbours = self._worker_socket_fds(slot, generation, 1)
         self._close_sockets_except(set(chain(*sockets, *neighbours)))
         if self.stream_tables is not None and slot.spec.role != STREAMS_PROCESS_ROLE_NAME:
             self.stream_tables.stop_listening()
@@ -331,6 +324,17 @@ class SupervisorResources:
             config_reload_state=self.config_reload_state,
             policy_bytecode=self.policy_bytecode,
         )
+
+    def _close_supervisor_fds(
+        self, slot: ChildProcessSlot, siblings: list[ChildProcessSlot]
+    ) -> None:
+        """In a new child, close the supervisor's pipe ends and the other children's eventfds."""
+        os.close(self.supervisor_liveness_pipe[1])
+        os.close(self.readiness_pipe[0])
+        self.log_output.pipe.close_read_end_in_child()
+        for sibling in siblings:
+            if sibling is not slot and sibling.stop_fd >= 0:
+                os.close(sibling.stop_fd)
 
     def apply_config_revision(self, revision: ConfigRevision) -> None:
         """Apply a new configuration revision in the supervisor; later forks inherit it."""

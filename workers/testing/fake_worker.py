@@ -22,7 +22,7 @@ from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.b2bua.bridge_manager import enable_bridging
+from proxy.features.b2bua.bridges import enable_bridging
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
@@ -191,7 +191,7 @@ class FakeWorker:
                 self.subscription_table, self.worker.record_version_clock
             )
             set_dialog_tracker(self.worker, tracker)
-            self.bridge_manager = enable_bridging(self.worker, tracker)
+            self.bridged_calls = enable_bridging(self.worker, tracker)
         configure_for_policy(
             self.worker,
             self.script.on_reply,
@@ -204,7 +204,7 @@ class FakeWorker:
         self.core.policy_rewrites_caller_id = self.script.may_rewrite_from_header
         self.core.set_policy_gets_acks(self.script.handles_acks)
         if self.dialogs is not None:
-            self.bridge_manager.resume_transfer_callback = partial(resume_transfer, self.core)
+            self.bridged_calls.resume_transfer_callback = partial(resume_transfer, self.core)
         self.sync_clock()
 
     def _listeners_for(self, destination: Address) -> int:

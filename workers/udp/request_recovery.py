@@ -66,7 +66,7 @@ class StoredRequestRecovery:
         if CallTracker in proxy_core.worker.features:
             proxy_core.worker.features[
                 CallTracker
-            ].bridge_manager.resume_transfer_callback = partial(resume_transfer, proxy_core)
+            ].bridged_calls.resume_transfer_callback = partial(resume_transfer, proxy_core)
             self.orphaned_call_takeover = CallTakeover(
                 proxy_core, request_store.worker_pid, self._is_call_owned_by_this_worker
             )

@@ -17,5 +17,7 @@ cpdef SavedChanges checkpoint_request_changes(ForwardingState forwarding, Messag
 cpdef bytes roll_back_request_changes(
     ForwardingState forwarding, Message received, SavedChanges saved, Target target
 )
-cdef _restore_headers(ForwardingState forwarding, HeaderChanges changes, SavedChanges saved, bint keeps_from_to)
+cdef _restore_headers(
+    ForwardingState forwarding, HeaderChanges changes, SavedChanges saved, bint keeps_from_to
+)
 cdef _copy_header_changes_to_target(HeaderChanges changes, SavedChanges saved, Target target)

@@ -12,11 +12,15 @@ cdef tuple _COMPRESSION_DICTIONARY
 cdef BytesBuilder _token_buffer
 
 @cython.locals(text=bytes, mac="unsigned long long", buffer=bytearray, token=bytes)
-cpdef bytes encrypt_token(BranchAndRouteSigner signer, bytes context, list plaintexts, bint compress=*)
+cpdef bytes encrypt_token(
+    BranchAndRouteSigner signer, bytes context, list plaintexts, bint compress=*
+)
 @cython.locals(
     cached=tuple, buffer=bytearray, plaintext=bytes, mac="unsigned long long", texts=list
 )
-cpdef list decrypt_token(BranchAndRouteSigner signer, bytes context, bytes token, bint is_compressed=*)
+cpdef list decrypt_token(
+    BranchAndRouteSigner signer, bytes context, bytes token, bint is_compressed=*
+)
 cpdef int put_in_bounded_cache(dict cache, bytes key, object value) except -1
 @cython.locals(
     size=Py_ssize_t, text=bytearray, p="const unsigned char *", q="unsigned char *",
@@ -24,7 +28,9 @@ cpdef int put_in_bounded_cache(dict cache, bytes key, object value) except -1
 )
 cdef bytes _encode_base64(bytearray raw)
 @cython.locals(offset=Py_ssize_t)
-cdef int _apply_keystream(BranchAndRouteSigner signer, unsigned long long mac, bytearray token) except -1
+cdef int _apply_keystream(
+    BranchAndRouteSigner signer, unsigned long long mac, bytearray token
+) except -1
 @cython.locals(p="unsigned char *", i=Py_ssize_t)
 cdef int _xor_word(bytearray token, Py_ssize_t offset, unsigned long long word) except -1
 @cython.locals(p="const unsigned char *", draft=BytesBuilder, start=Py_ssize_t, offset=Py_ssize_t,

@@ -43,8 +43,8 @@ cdef inline bytes _unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssiz
     put_flow_address(PyBytes_AS_STRING(result), <Bytes>tokens + start, end - start, True)
     return result
 
-cpdef bytes flow_token(BranchAndRouteSigner signer, bytes param_prefix, bytes call_id, bytes contact,
-    bytes real_address)
+cpdef bytes flow_token(BranchAndRouteSigner signer, bytes param_prefix, bytes call_id,
+    bytes contact, bytes real_address)
 @cython.locals(offset=int, start=int, end=int, real_address=bytes)
 cpdef bytes nat_address_from_flow_tokens(
     BranchAndRouteSigner signer, bytes tokens, bytes param_prefix, bytes call_id, bytes contact

@@ -45,7 +45,7 @@ _SDP_MEDIA_SECTION_START_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n
 
 
 def find_consultation_call(
-    bridge_manager: BridgedCalls, replaces: bytes, refer: Message
+    bridged_calls: BridgedCalls, replaces: bytes, refer: Message
 ) -> tuple[CallPartyReference, DialogRecord] | None:
     """Find the consultation call that the Replaces in a REFER's Refer-To names.
 
@@ -53,12 +53,12 @@ def find_consultation_call(
     or cannot be used for the transfer.
     """
     call_id, to_tag, from_tag = unmask_and_parse_replaces(
-        bridge_manager.worker.branch_and_route_signer, replaces
+        bridged_calls.worker.branch_and_route_signer, replaces
     )
     transferor_contact = normalize_contact(remote_target(refer))
-    refer_dialog = bridge_manager.dialog_tracker.match_dialog(refer)
+    refer_dialog = bridged_calls.dialog_tracker.match_dialog(refer)
     for caller_tag, callee_tag in ((from_tag, to_tag), (to_tag, from_tag)):
-        dialog = bridge_manager.load_dialog(dialog_key(call_id, caller_tag))
+        dialog = bridged_calls.load_dialog(dialog_key(call_id, caller_tag))
         if dialog is None or find_leg_offset(dialog.encoded_record, callee_tag) < 0:
             continue
         # a call cannot be bridged with itself
@@ -82,24 +82,24 @@ def find_consultation_call(
 
 
 def cancel_early_consultation(
-    bridge_manager: BridgedCalls, call_end: CallPartyReference, record: DialogRecord
+    bridged_calls: BridgedCalls, call_end: CallPartyReference, record: DialogRecord
 ) -> bytes:
     """Cancel a consultation call that is still ringing, and return its target's URI.
 
     The target is then called again on behalf of the transferee, because an early dialog can be
     neither bridged nor replaced at its UAS (RFC 3891 §3).
     """
-    dialog = bridge_manager.load_dialog(call_end.dialog_key)
+    dialog = bridged_calls.load_dialog(call_end.dialog_key)
     if dialog is not None:
         dialog.edit_record(
-            partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridge_manager.worker.wall)
+            partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridged_calls.worker.wall)
         )
-        bridge_manager.notify_owning_worker(call_end.dialog_key)
+        bridged_calls.notify_owning_worker(call_end.dialog_key)
     return record.to_uri
 
 
 def request_target_offer(
-    bridge_manager: BridgedCalls,
+    bridged_calls: BridgedCalls,
     key: bytes,
     transfer_state: TransferState,
     offer: bytes,
@@ -116,7 +116,7 @@ def request_target_offer(
         offer: The transferee's SDP, which is offered if the target makes no usable offer itself.
         connected_line: The P-Asserted-Identity line for the re-INVITE, or empty.
     """
-    target_call = bridge_manager.load_dialog(transfer_state.target_call_key)
+    target_call = bridged_calls.load_dialog(transfer_state.target_call_key)
 
     def store_offer_request(record: DialogRecord) -> bool:
         if record.bridge_state or (
@@ -142,7 +142,7 @@ def request_target_offer(
             previous_state.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
             previous_state.transferee_updated_sdp = offer
             previous_state.target_reinvite_cseq = 0
-            bridge_manager.store_transfer_and_update_timers(record, previous_state)
+            bridged_calls.store_transfer_and_update_timers(record, previous_state)
         return True
 
     if (
@@ -151,7 +151,7 @@ def request_target_offer(
         or not target_call.edit_record(store_offer_request)
     ):
         return False
-    bridge_manager.notify_owning_worker(transfer_state.target_call_key)
+    bridged_calls.notify_owning_worker(transfer_state.target_call_key)
     return True
 
 
@@ -164,7 +164,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
     """
 
     def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
-        self.bridge_manager = transfer.bridge_manager
+        self.bridged_calls = transfer.bridged_calls
         end = transfer_state.transferor_endpoint(transfer.dialog_key).other_party_endpoint
         super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
         if transfer_state.sends_offer_to_target:
@@ -187,7 +187,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
         sent.
         """
         if not self.glare_retries:
-            self.bridge_manager.reinvites_for_target_sdp_offer[self.recipient.dialog_key] = self
+            self.bridged_calls.reinvites_for_target_sdp_offer[self.recipient.dialog_key] = self
         self.on_sdp = self._on_target_offer
         super().send_reinvite()
 
@@ -200,10 +200,9 @@ class ReinviteForTransferTargetSdp(Reinvite):
         if timer == 0:
             super().on_timer(timer, now)
         elif (
-            self.bridge_manager.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key)
-            is self
+            self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key) is self
         ):
-            del self.bridge_manager.reinvites_for_target_sdp_offer[self.recipient.dialog_key]
+            del self.bridged_calls.reinvites_for_target_sdp_offer[self.recipient.dialog_key]
 
     def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Handle the transfer target's final response to the re-INVITE that asked for its SDP, or
@@ -214,7 +213,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
         """
         dialog, response, self.on_sdp = self.transfer.load_dialog(), self.final_response, ignore_sdp
         if (
-            self.bridge_manager.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key)
+            self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key)
             is not self
         ):
             if raw_sdp and not self.offer:  # the transfer has been abandoned
@@ -246,7 +245,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
         """Return True if the transfer target's SDP offer shows that it still considers itself on
         hold.
         """
-        party = self.bridge_manager.find_party(self.recipient)
+        party = self.bridged_calls.find_party(self.recipient)
         if party is None or (
             not self.recipient.is_caller and is_leg_answered_by_server(party.record, party.leg)
         ):
@@ -260,7 +259,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
         Return False if that SDP is not known.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
-        party = self.bridge_manager.find_party(self.recipient)
+        party = self.bridged_calls.find_party(self.recipient)
         if transfer_state is None or party is None or not transfer_state.transferee_updated_sdp:
             return False
         if self.received_sdp:
@@ -276,7 +275,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
 
         If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
         """
-        self.bridge_manager.reinvites_for_target_sdp_offer.pop(self.recipient.dialog_key, None)
+        self.bridged_calls.reinvites_for_target_sdp_offer.pop(self.recipient.dialog_key, None)
         dialog = self.transfer.load_dialog()
         if transfer_state.sends_offer_to_target:  # the target must stop sending to the transferee
             hold_sdp = inactive_sdp(transfer_state.transferee_updated_sdp)
@@ -289,9 +288,9 @@ class ReinviteForTransferTargetSdp(Reinvite):
             self.send_ack(transfer_state.transferee_sdp)
         if dialog is not None:
             dialog.edit_record(
-                partial(self.bridge_manager.store_transfer_and_update_timers, transfer_state=None)
+                partial(self.bridged_calls.store_transfer_and_update_timers, transfer_state=None)
             )
-            _release_transfer_target(self.bridge_manager, dialog)
+            _release_transfer_target(self.bridged_calls, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
         """Report the result of this re-INVITE to the worker that runs the attended transfer.
@@ -304,7 +303,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
         transfer_call = (
             None
             if transfer_state is None
-            else self.bridge_manager.load_dialog(transfer_state.target_call_key)
+            else self.bridged_calls.load_dialog(transfer_state.target_call_key)
         )
         if transfer_state is None or transfer_call is None:
             return
@@ -326,16 +325,16 @@ class ReinviteForTransferTargetSdp(Reinvite):
             return True
 
         if transfer_call.edit_record(store_result):
-            self.bridge_manager.notify_owning_worker(transfer_state.target_call_key)
+            self.bridged_calls.notify_owning_worker(transfer_state.target_call_key)
 
 
 def restore_consultation_call(
-    bridge_manager: BridgedCalls, transfer_state: TransferState, status: bytes
+    bridged_calls: BridgedCalls, transfer_state: TransferState, status: bytes
 ) -> None:
     """Reconnect the transfer target to the transferor in their consultation call, after an attended
     transfer has failed.
     """
-    dialog = bridge_manager.load_dialog(transfer_state.target_call_key)
+    dialog = bridged_calls.load_dialog(transfer_state.target_call_key)
     if dialog is None:
         return
 
@@ -351,16 +350,16 @@ def restore_consultation_call(
         )
         return (
             stored_state.step == STEP_REQUESTING_SDP_OFFER
-            and bridge_manager.store_transfer_and_update_timers(record, stored_state)
+            and bridged_calls.store_transfer_and_update_timers(record, stored_state)
         )
 
     if dialog.edit_record(store_failure):
-        bridge_manager.notify_owning_worker(transfer_state.target_call_key)
+        bridged_calls.notify_owning_worker(transfer_state.target_call_key)
     else:
-        _release_transfer_target(bridge_manager, dialog)
+        _release_transfer_target(bridged_calls, dialog)
 
 
-def _release_transfer_target(bridge_manager: BridgedCalls, dialog: Dialog) -> None:
+def _release_transfer_target(bridged_calls: BridgedCalls, dialog: Dialog) -> None:
     """Release the transfer target after a failed attended transfer.
 
     The target's call continues as before. If that call was made only to retrieve a parked call, it
@@ -369,7 +368,7 @@ def _release_transfer_target(bridge_manager: BridgedCalls, dialog: Dialog) -> No
     parking_state = read_parking_state(dialog.encoded_record)
     # a retrieving party was connected only to this server, so its call ends
     if parking_state is not None and parking_state.retrieved_call_key:
-        bridge_manager.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+        bridged_calls.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)
 
 
 def is_hold_offer(offer: bytes) -> bool:

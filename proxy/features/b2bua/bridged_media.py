@@ -91,12 +91,12 @@ def _find_dialog_about_to_be_bridged(worker: WorkerContext, dialog: Dialog) -> D
 
     The result is None unless a transfer is currently exchanging SDP between the two calls.
     """
-    bridge_manager = worker.features[CallTracker].bridge_manager
-    for item in (dialog, bridge_manager.find_bridged_dialog(dialog)):
+    bridged_calls = worker.features[CallTracker].bridged_calls
+    for item in (dialog, bridged_calls.find_bridged_dialog(dialog)):
         transfer_state = None if item is None else read_transfer_state(item.encoded_record)
         if transfer_state is not None and transfer_state.step in _TRANSFER_STEPS_THAT_EXCHANGE_SDP:
-            target_call: Dialog | None = bridge_manager.load_dialog(transfer_state.target_call_key)
-            return target_call and (bridge_manager.find_bridged_dialog(target_call) or target_call)
+            target_call: Dialog | None = bridged_calls.load_dialog(transfer_state.target_call_key)
+            return target_call and (bridged_calls.find_bridged_dialog(target_call) or target_call)
     return None
 
 

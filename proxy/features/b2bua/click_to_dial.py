@@ -29,8 +29,8 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.transitions import storable_sdp
 from proxy.features.b2bua.attended_transfer import inactive_sdp
-from proxy.features.b2bua.bridge_manager import BridgeManager
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg, with_header_values
+from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.messages import dummy_request_for_media_relay
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
 from proxy.features.b2bua.transfer import WATCHDOG_TIMER_ID, Transfer
@@ -60,7 +60,7 @@ class _ClickToCall(Transfer):
         """Handle a response to the first party's INVITE."""
         if response.status >= 300:
             if self.target_invite_server_request is not None:
-                self.bridge_manager.channel_to_own_policy.ack_non_2xx_response(
+                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(
                     self.target_invite_server_request
                 )
             self.close()
@@ -74,7 +74,7 @@ class _ClickToCall(Transfer):
         the INVITE.
         """
         if (
-            self.bridge_manager.transfers.get(self.dialog_key) is self
+            self.bridged_calls.transfers.get(self.dialog_key) is self
             and self.set_fields_in_transfer_state()
         ):
             self.worker.transaction_layer.timers.start(
@@ -111,7 +111,7 @@ class _ClickToCall(Transfer):
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(tag)
         if dialog is None or record is None or leg is None or not extract_sdp(response):
-            self.ack_request = self.bridge_manager.ack_and_bye(self.dialog_key, tag)
+            self.ack_request = self.bridged_calls.ack_and_bye(self.dialog_key, tag)
             self.close()
             return
         cseq, offer = last_sent_cseq(leg, False), storable_sdp(response)
@@ -159,10 +159,10 @@ class _ClickToCall(Transfer):
         if dialog.edit_record(begin_transfer):
             if sdp_answer:
                 end = CallPartyReference(self.dialog_key, b"", tag, False)
-                self.ack_request = self.bridge_manager.build_ack(end, cseq, sdp_answer)
+                self.ack_request = self.bridged_calls.build_ack(end, cseq, sdp_answer)
             self.remove_from_running_transfers()
-            self.bridge_manager.in_dialog_sender.run_pending_dialog_actions(self.dialog_key)
-            self.transfer_to_second_party = self.bridge_manager.transfers.get(self.dialog_key)
+            self.bridged_calls.in_dialog_sender.run_pending_dialog_actions(self.dialog_key)
+            self.transfer_to_second_party = self.bridged_calls.transfers.get(self.dialog_key)
 
 
 def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
@@ -170,14 +170,14 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     whichever party is a local user.
     """
     worker = core.worker
-    bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
+    bridged_calls: BridgeManager = worker.features[CallTracker].bridged_calls
     message = parse(transfer_state.refer_request)
     local_address = worker.server_identity.contact_address(0, b"").partition(b";")[0]
     invite = with_header_values(
         message, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (local_address, message.branch)}
     )
     user, address = _local_user_in_ruri_or_from(worker, message), parse_address(b"127.0.0.1", 0)
-    click_to_call = _ClickToCall(bridge_manager, dialog.key)
+    click_to_call = _ClickToCall(bridged_calls, dialog.key)
     click_to_call.add_to_running_transfers()
     call = make_request_billed_to_user(worker, invite, address, 0, user)
     AcceptedTransfer(

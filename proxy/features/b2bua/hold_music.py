@@ -63,7 +63,7 @@ class MusicOnHold(TimerOwner):
         media_server_dialog_key: bytes = b"",
     ) -> None:
         self.transfer = transfer
-        self.bridge_manager = transfer.bridge_manager
+        self.bridged_calls = transfer.bridged_calls
         self.worker = transfer.worker
         self.transferee = transferee
         self.media_server_dialog_key = media_server_dialog_key
@@ -91,7 +91,7 @@ class MusicOnHold(TimerOwner):
         """Stop handling responses from the media server."""
         self.transferor_reinvite = None
         if self.media_server_invite is not None:
-            self.bridge_manager.channel_to_own_policy.handlers_by_via_branch.pop(
+            self.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(
                 self.media_server_invite.message.branch, None
             )
 
@@ -101,7 +101,7 @@ class MusicOnHold(TimerOwner):
         """Handle a response to the INVITE to the media server."""
         if response.status >= 300:
             if self.media_server_invite is not None:
-                self.bridge_manager.channel_to_own_policy.ack_non_2xx_response(
+                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(
                     self.media_server_invite
                 )
             self.continue_without_music_server()
@@ -156,7 +156,7 @@ class MusicOnHold(TimerOwner):
 
         If the transferee gave no answer, that call is ended instead.
         """
-        dialog = self.bridge_manager.load_dialog(self.media_server_dialog_key)
+        dialog = self.bridged_calls.load_dialog(self.media_server_dialog_key)
         if dialog is None:
             return
         if not raw_sdp:
@@ -176,7 +176,7 @@ class MusicOnHold(TimerOwner):
             end = CallPartyReference(
                 self.media_server_dialog_key, b"", self.media_server_tag, False
             )
-            self.media_server_ack = self.bridge_manager.send_ack(end, cseq[0], sdp_answer)
+            self.media_server_ack = self.bridged_calls.send_ack(end, cseq[0], sdp_answer)
             self.transferee_sdp = raw_sdp
             self.worker.transaction_layer.timers.start(
                 self.worker.now, _TRANSFEROR_HOLD_DELAY_S, self, 0
@@ -331,7 +331,7 @@ class MusicOnHold(TimerOwner):
             or not self._offer_sdp_to_transferor()
         ):
             self.transfer.close()
-            self.bridge_manager.end_call(self.transfer.dialog_key, EndReason.UPSTREAM_BYE)
+            self.bridged_calls.end_call(self.transfer.dialog_key, EndReason.UPSTREAM_BYE)
 
     def _offer_sdp_to_transferor(self) -> bool:
         """Send the transferor a re-INVITE with the transferee's SDP, after a failed transfer.
@@ -340,7 +340,7 @@ class MusicOnHold(TimerOwner):
         False if the transferee's SDP is not known.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
-        party = self.bridge_manager.find_party(self.transferee)
+        party = self.bridged_calls.find_party(self.transferee)
         if transfer_state is None or party is None:
             return False
         offer = reusable_sdp_offer(party.dialog, self.transferee)

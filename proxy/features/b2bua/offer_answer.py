@@ -156,7 +156,7 @@ class TransfereeOfferReinvite(Reinvite):
         If `sdp` is empty, the answer puts the transferee on hold. Return False if no offer is
         waiting for an answer or the call is gone.
         """
-        party = self.transfer.bridge_manager.find_party(self.recipient)
+        party = self.transfer.bridged_calls.find_party(self.recipient)
         is_rejected = self.final_response is not None and not self.received_sdp
         if party is None or self.has_sdp_answer or is_rejected:
             return False
@@ -223,7 +223,7 @@ class TransfereeReinvite(Reinvite):
             partial(_on_transferee_hung_up, transfer),
         )
         self.connected_line_header = connected_line_header(
-            transfer.bridge_manager.dialog_tracker, transfer_state.target_endpoint
+            transfer.bridged_calls.dialog_tracker, transfer_state.target_endpoint
         )
 
     def on_final_status(self, status: int) -> None:

@@ -48,7 +48,7 @@ from proxy.sip.uri import parse_uri, uri_with
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
-    from proxy.features.b2bua.bridge_manager import BridgeManager
+    from proxy.features.b2bua.bridges import BridgeManager
 
 _STATUS_BUSY_HERE: Final = 486
 _REDIRECT_ON_CALLEE_HANG_UP_LABEL: Final = b"on_hang_up"  # recorded instead of the transferor
@@ -85,7 +85,7 @@ def park(
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
-        _require_call_tracker(request).bridge_manager.uas_for_call_parking.answer_call(
+        _require_call_tracker(request).bridged_calls.uas_for_call_parking.answer_call(
             request, dialog, parking_state
         )
     return True
@@ -117,8 +117,8 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     user = await authenticate(request) if needs_authentication(request) else None
     if reject_unauthorized_pickup(request, user, allow_anyone):
         return True
-    bridge_manager: BridgeManager = _require_call_tracker(request).bridge_manager
-    parked_call = _find_parked_call(bridge_manager, _parking_slot_aor(request, slot_name))
+    bridged_calls: BridgeManager = _require_call_tracker(request).bridged_calls
+    parked_call = _find_parked_call(bridged_calls, _parking_slot_aor(request, slot_name))
     message = request.message
     if parked_call is None or parked_call.key == dialog_key(message.call_id, message.from_tag):
         # an empty slot, or one that holds this same call because its INVITE is rerun after a crash
@@ -133,9 +133,9 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if request.is_from_us:
         parked_party = CallPartyReference(parked_call.key, parked_call.did, b"", True)
         parking_state.connected_identity_header = connected_line_header(
-            bridge_manager.dialog_tracker, parked_party
+            bridged_calls.dialog_tracker, parked_party
         )
-    bridge_manager.uas_for_call_parking.answer_call(request, dialog, parking_state)
+    bridged_calls.uas_for_call_parking.answer_call(request, dialog, parking_state)
     return True
 
 
@@ -170,16 +170,16 @@ def _parking_slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
 
 
-def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | None:
+def _find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | None:
     """Return the dialog of the call that is parked in a slot, or None.
 
     A call that is already being retrieved, or that belongs to another node, is not returned.
     """
-    store = bridge_manager.dialog_tracker.store
+    store = bridged_calls.dialog_tracker.store
     key = store.profiles.make_table_key(PARKED_CALLS_PROFILE, slot)
     for hash32 in store.profiles.table.list_dialog_hashes(key):
         for name, _, _ in store.table.bucket_records(hash32):
-            dialog = bridge_manager.load_dialog(name)
+            dialog = bridged_calls.load_dialog(name)
             if (
                 dialog is None
                 or not dialog.is_live
@@ -198,7 +198,7 @@ def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | No
     return None
 
 
-def _is_parking_in_progress(bridge_manager: BridgeManager, dialog: Dialog) -> bool:
+def _is_parking_in_progress(bridged_calls: BridgeManager, dialog: Dialog) -> bool:
     """Return True if a call is being parked by a transfer that has not completed yet."""
     transfer_state = read_transfer_state(dialog.encoded_record)
     bridge = read_bridge(dialog.encoded_record)
@@ -206,9 +206,9 @@ def _is_parking_in_progress(bridge_manager: BridgeManager, dialog: Dialog) -> bo
         return transfer_state.is_caller_replaced(dialog.key)
     if bridge is None:
         return False
-    return bridge_manager.is_transfer_active(
+    return bridged_calls.is_transfer_active(
         dialog.key, bridge.transfer_dialog_key
-    ) or bridge_manager.is_being_transferred(dialog.key)
+    ) or bridged_calls.is_being_transferred(dialog.key)
 
 
 def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
@@ -223,7 +223,7 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
 
 
 def retrieve_or_recall_if_due(
-    bridge_manager: BridgeManager, dialog: Dialog, parking_state: ParkingState
+    bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState
 ) -> None:
     """Take the next step for a parked call, or for a call that retrieves a parked call.
 
@@ -231,18 +231,18 @@ def retrieve_or_recall_if_due(
     the parked call. A parked call whose time is up is transferred back to the user who parked it
     (recall), or ended if there is no recall target.
     """
-    if bridge_manager.uas_for_call_parking.has_missed_ack(dialog, parking_state):
+    if bridged_calls.uas_for_call_parking.has_missed_ack(dialog, parking_state):
         dialog.edit_record(_confirm_dialog_without_ack)
-        bridge_manager.uas_for_call_parking.start_music_or_unpark(dialog)
+        bridged_calls.uas_for_call_parking.start_music_or_unpark(dialog)
     elif parking_state.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
-            _bridge_parked_call(bridge_manager, dialog, parking_state)
-    elif parking_state.expires_at > bridge_manager.worker.wall or _is_parking_in_progress(
-        bridge_manager, dialog
+            _bridge_parked_call(bridged_calls, dialog, parking_state)
+    elif parking_state.expires_at > bridged_calls.worker.wall or _is_parking_in_progress(
+        bridged_calls, dialog
     ):
         return
-    elif not start_parking_recall(bridge_manager, dialog, parking_state):
-        bridge_manager.in_dialog_sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
+    elif not start_parking_recall(bridged_calls, dialog, parking_state):
+        bridged_calls.in_dialog_sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
 def _confirm_dialog_without_ack(record: DialogRecord) -> bool:
@@ -252,7 +252,7 @@ def _confirm_dialog_without_ack(record: DialogRecord) -> bool:
 
 
 def start_parking_recall(
-    bridge_manager: BridgeManager, dialog: Dialog, parking_state: ParkingState
+    bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState
 ) -> bool:
     """Ring back after a parking timeout: transfer the parked caller to the recall URI, by default
     the user who parked the call.
@@ -260,11 +260,11 @@ def start_parking_recall(
     Return False if there is no such target.
     """
     target = parking_state.recall_uri or uri_of_user_who_parked(dialog.record())
-    wall = bridge_manager.worker.wall
+    wall = bridged_calls.worker.wall
     if not target:
         return False
     branch_seed = b"parked %b %d" % (dialog.key, parking_state.expires_at)
-    token = bridge_manager.worker.branch_and_route_signer.via_branch_for_own_request(branch_seed)[
+    token = bridged_calls.worker.branch_and_route_signer.via_branch_for_own_request(branch_seed)[
         len(VIA_BRANCH_MAGIC_COOKIE) :
     ]
     call_end = CallPartyReference(
@@ -283,7 +283,7 @@ def start_parking_recall(
         return True
 
     if dialog.edit_record(store_recall):
-        bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+        bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     return True
 
 
@@ -308,16 +308,16 @@ def uri_of_user_who_parked(record: DialogRecord) -> bytes:
 
 
 def _bridge_parked_call(
-    bridge_manager: BridgeManager, dialog: Dialog, parking_state: ParkingState
+    bridged_calls: BridgeManager, dialog: Dialog, parking_state: ParkingState
 ) -> None:
     """Start connecting a parked call to the call that retrieves it.
 
     If the parked call is no longer available, the retrieving call is ended.
     """
-    parked_call = bridge_manager.load_dialog(parking_state.retrieved_call_key)
+    parked_call = bridged_calls.load_dialog(parking_state.retrieved_call_key)
     parked_state = None if parked_call is None else read_parking_state(parked_call.encoded_record)
     if parked_call is not None and parked_call.is_live and parked_state is not None:
-        if _is_parking_in_progress(bridge_manager, parked_call):
+        if _is_parking_in_progress(bridged_calls, parked_call):
             return  # the retrieving call stays due and is retried
         tag = _callee_tag_of_parked_call(parked_call.record(), parked_state)
         transfer_state = TransferState(
@@ -335,11 +335,11 @@ def _bridge_parked_call(
         def store_transfer(record: DialogRecord) -> bool:
             if record.transfer_state:
                 return TransferState.decode(record.transfer_state).target_call_key == dialog.key
-            record.next_check_at = bridge_manager.worker.wall
+            record.next_check_at = bridged_calls.worker.wall
             store_transfer_state(record, transfer_state)
             return True
 
         if parked_call.edit_record(store_transfer):
-            bridge_manager.notify_owning_worker(parked_call.key)
+            bridged_calls.notify_owning_worker(parked_call.key)
             return
-    bridge_manager.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+    bridged_calls.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)

@@ -47,9 +47,9 @@ from proxy.features.b2bua.attended_transfer import (
     find_consultation_call,
     inactive_sdp,
 )
-from proxy.features.b2bua.bridge_manager import BridgeManager
 from proxy.features.b2bua.bridged_calls import current_callee_tag
 from proxy.features.b2bua.bridged_media import has_media_relay, parse_stored_address
+from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.offer_answer import reusable_sdp_offer
 from proxy.features.b2bua.refer import (
@@ -134,7 +134,7 @@ class AcceptedTransfer:
         """
         transfer = self.transfer_handler
         transfer.target_invite_server_request, transfer.target_invite = call, self.invite_to_target
-        transfer.bridge_manager.channel_to_own_policy.inject_request(
+        transfer.bridged_calls.channel_to_own_policy.inject_request(
             call, self.transferee_address, transfer.on_response
         )
         _track_transfer_call(call, self.transfer_state, self.billed_user, transfer.dialog_key)
@@ -170,14 +170,14 @@ class AcceptedTransfer:
         has already made such a call and that call has ended.
         """
         handler, transfer_state = self.transfer_handler, self.transfer_state
-        bridge_manager, worker = handler.bridge_manager, handler.worker
+        bridged_calls, worker = handler.bridged_calls, handler.worker
         tag = _local_tag_from_refer(worker, b"music", parse(transfer_state.refer_request))
         key = transfer_state.moh_call_key or derive_new_dialog_key(handler.dialog_key, tag)
-        dialog = bridge_manager.load_dialog(handler.dialog_key)
-        stored_call = bridge_manager.load_dialog(key)
+        dialog = bridged_calls.load_dialog(handler.dialog_key)
+        stored_call = bridged_calls.load_dialog(key)
         transferee = None if dialog is None else endpoint_of_transferee(dialog, transfer_state)
         transferee_call = (
-            None if transferee is None else bridge_manager.load_dialog(transferee.dialog_key)
+            None if transferee is None else bridged_calls.load_dialog(transferee.dialog_key)
         )
         if (
             transferee is None
@@ -209,7 +209,7 @@ class AcceptedTransfer:
             call = music_on_hold.media_server_invite = request_class(
                 worker, music_invite, self.transferee_address, transfer_state.refer_listener_id
             )
-            bridge_manager.channel_to_own_policy.inject_request(
+            bridged_calls.channel_to_own_policy.inject_request(
                 call, self.transferee_address, music_on_hold.on_response
             )
             _track_transfer_call(call, transfer_state, self.billed_user, handler.dialog_key)
@@ -244,7 +244,7 @@ async def accept_refer(
     worker = request.worker
     if CallTracker not in worker.features:
         raise RuntimeError("transfer() needs [dialog] enabled = true")
-    bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
+    bridged_calls: BridgeManager = worker.features[CallTracker].bridged_calls
     if request.method != "REFER" or not request.came_by_our_route:
         raise ValueError("transfer() needs an in-dialog REFER")
     domains = worker.registrar.rules.domains
@@ -272,16 +272,16 @@ async def accept_refer(
     )
     transfer_state.needs_transferee_offer = int(renegotiate)
     transfer_state.sends_bye_to_transferor, transfer_state.moh_uri = int(notify == "never"), music
-    consultation = find_consultation_call(bridge_manager, refer_target.replaces, request.message)
+    consultation = find_consultation_call(bridged_calls, refer_target.replaces, request.message)
     if consultation is None:
-        return _start_transfer(request, bridge_manager, refer_target, user, transfer_state)
+        return _start_transfer(request, bridged_calls, refer_target, user, transfer_state)
     end, record = consultation
     if record.state != DialogState.EARLY:
-        return _start_transfer(request, bridge_manager, refer_target, user, transfer_state, end)
-    refer_target = ReferTarget(cancel_early_consultation(bridge_manager, end, record))
+        return _start_transfer(request, bridged_calls, refer_target, user, transfer_state, end)
+    refer_target = ReferTarget(cancel_early_consultation(bridged_calls, end, record))
     # let the target's phone process the CANCEL first
     await request.pause(_INVITE_DELAY_AFTER_CANCEL_S)
-    return _start_transfer(request, bridge_manager, refer_target, user, transfer_state)
+    return _start_transfer(request, bridged_calls, refer_target, user, transfer_state)
 
 
 async def billed_user(request: ProxyRequest) -> User | None:
@@ -332,7 +332,7 @@ async def _authenticate_refer_sender(request: ProxyRequest) -> User | None:
 
 def _start_transfer(
     request: ProxyRequest,
-    bridge_manager: BridgeManager,
+    bridged_calls: BridgeManager,
     refer_target: ReferTarget,
     user: User | None,
     transfer_state: TransferState,
@@ -364,29 +364,27 @@ def _start_transfer(
         state = transfer_state
         _fill_state_from_refer(state, request, dialog, refer_target, user, call_end)
         if not dialog.edit_record(
-            partial(bridge_manager.store_transfer_and_update_timers, transfer_state=state)
+            partial(bridged_calls.store_transfer_and_update_timers, transfer_state=state)
         ):
             request.reply(503)
             return None
         worker.counters.add(CALL_TRANSFERS_STARTED, 1)
-    has_to_call = bridge_manager.needs_invite_to_target(state)
+    has_to_call = bridged_calls.needs_invite_to_target(state)
     target_call = (
-        prepare_call_to_transfer_target(bridge_manager, dialog, state, user)
-        if has_to_call
-        else None
+        prepare_call_to_transfer_target(bridged_calls, dialog, state, user) if has_to_call else None
     )
     if target_call is None and has_to_call:
         request.reply(481)
         return None
     request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
     if state.sends_bye_to_transferor:
-        bridge_manager.get_or_create_transfer(dialog.key).send_bye_before_transfer_completes()
+        bridged_calls.get_or_create_transfer(dialog.key).send_bye_before_transfer_completes()
     elif state.step not in (STEP_CALLS_BRIDGED, STEP_TRANSFER_FAILED):
-        bridge_manager.get_or_create_transfer(dialog.key).notify_transferor(
+        bridged_calls.get_or_create_transfer(dialog.key).notify_transferor(
             state.last_notify_status or b"100 Trying"
         )
     if not has_to_call:
-        bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+        bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     return target_call
 
 
@@ -430,28 +428,28 @@ def _fill_state_from_refer(
 
 
 def prepare_call_to_transfer_target(
-    bridge_manager: BridgeManager, dialog: Dialog, transfer_state: TransferState, user: User | None
+    bridged_calls: BridgeManager, dialog: Dialog, transfer_state: TransferState, user: User | None
 ) -> AcceptedTransfer | None:
     """Build the INVITE to the transfer target, and return it in an `AcceptedTransfer`; None if the
     transferee's call is gone. `user` is billed for the new call. After a worker crash, exactly the
     same INVITE is built again.
     """
     transferee = endpoint_of_transferee(dialog, transfer_state)
-    transferee_call = bridge_manager.load_dialog(transferee.dialog_key)
+    transferee_call = bridged_calls.load_dialog(transferee.dialog_key)
     record = None if transferee_call is None else transferee_call.record()
     party_leg = None if record is None else find_leg_of_call_endpoint(record, transferee)
     if transferee_call is None or record is None or party_leg is None:
         return None
     if transfer_state.interim_answer_sdp:
-        bridge_manager.send_ack(
+        bridged_calls.send_ack(
             transferee, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp
         )
-    transfer = Transfer(bridge_manager, dialog.key)
+    transfer = Transfer(bridged_calls, dialog.key)
     transfer.add_to_running_transfers()
     # otherwise the INVITE may already have been sent
     if (
         not transfer_state.sdp_offered_to_target
-        and bridge_manager.load_dialog(transfer_state.target_call_key) is None
+        and bridged_calls.load_dialog(transfer_state.target_call_key) is None
     ):
         transfer_state.sdp_offered_to_target = reusable_sdp_offer(transferee_call, transferee)
         transfer.set_fields_in_transfer_state(
@@ -460,10 +458,10 @@ def prepare_call_to_transfer_target(
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
     headers = _referred_by_and_diversion_lines(
-        bridge_manager.worker, transfer_state, user, record, transferee
+        bridged_calls.worker, transfer_state, user, record, transferee
     )
     invite = _build_transfer_invite(
-        bridge_manager.worker,
+        bridged_calls.worker,
         transfer_state,
         transferee,
         transferee_call,

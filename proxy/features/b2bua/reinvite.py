@@ -93,7 +93,7 @@ class Reinvite(TimerOwner):
             if transfer_state is None
             else getattr(transfer_state, self.cseq_field_in_transfer_state) or self.allocate_cseq()
         )
-        recipient = self.transfer.bridge_manager.find_party(self.recipient)
+        recipient = self.transfer.bridged_calls.find_party(self.recipient)
         if recipient is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
@@ -133,7 +133,7 @@ class Reinvite(TimerOwner):
             allocated_cseq[0] = 0 if leg is None else allocate_cseq(leg, self.recipient.is_caller)
             return allocated_cseq[0] > 0
 
-        dialog = self.transfer.bridge_manager.load_dialog(self.recipient.dialog_key)
+        dialog = self.transfer.bridged_calls.load_dialog(self.recipient.dialog_key)
         if dialog is None or not dialog.is_live or not dialog.edit_record(allocate):
             return 0
         return (
@@ -157,26 +157,26 @@ class Reinvite(TimerOwner):
                 **{self.cseq_field_in_transfer_state: self.cseq}
             )
         awaits_answer = not self.offer and self.received_sdp != b""
-        bridge_manager = self.transfer.bridge_manager
+        bridged_calls = self.transfer.bridged_calls
         has_new_contact = is_new and record_reinvite_2xx(
-            bridge_manager, self.recipient, response, self.sent_sdp
+            bridged_calls, self.recipient, response, self.sent_sdp
         )
         if has_new_contact and not awaits_answer:  # the prepared ACK has the old Contact
-            self.ack_request = bridge_manager.build_ack(self.recipient, response.cseq, b"")
+            self.ack_request = bridged_calls.build_ack(self.recipient, response.cseq, b"")
         if self.ack_request is not None:
             self.ack_request.send()
         return awaits_answer or self.ack_request is not None
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
-        self.ack_request = self.transfer.bridge_manager.send_ack(
+        self.ack_request = self.transfer.bridged_calls.send_ack(
             self.recipient, self.cseq, sdp_answer
         )
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status: retry after glare, else pass the SDP to `on_sdp`."""
         worker, raw_sdp = self.transfer.worker, self.received_sdp
-        dialog = self.transfer.bridge_manager.load_dialog(self.recipient.dialog_key)
+        dialog = self.transfer.bridged_calls.load_dialog(self.recipient.dialog_key)
         if status in GLARE_STATUSES and self.glare_retries < MAX_GLARE_RETRIES:
             self.glare_retries += 1
             worker.transaction_layer.timers.start(worker.now, GLARE_BACKOFF_S, self, 0)
@@ -204,8 +204,8 @@ class Reinvite(TimerOwner):
 class SessionRefreshResponseHandler:
     """Response handler for a re-INVITE or UPDATE sent as a ping or session refresh."""
 
-    def __init__(self, bridge_manager: BridgedCalls, recipient: CallPartyReference) -> None:
-        self.bridge_manager = bridge_manager
+    def __init__(self, bridged_calls: BridgedCalls, recipient: CallPartyReference) -> None:
+        self.bridged_calls = bridged_calls
         self.recipient = recipient
         self.has_received_2xx = False
         self.ack_request: AckRequest | None = None
@@ -218,18 +218,18 @@ class SessionRefreshResponseHandler:
         a 2xx to a re-INVITE has a new Contact, because the ACK must go there.
         """
         has_new_contact = not self.has_received_2xx and record_reinvite_2xx(
-            self.bridge_manager, self.recipient, response
+            self.bridged_calls, self.recipient, response
         )
         self.has_received_2xx |= response.status < 300
         if has_new_contact and response.cseq_method == "INVITE":
-            self.ack_request = self.bridge_manager.build_ack(self.recipient, response.cseq, b"")
+            self.ack_request = self.bridged_calls.build_ack(self.recipient, response.cseq, b"")
         if self.ack_request is not None:
             self.ack_request.send()
         return self.ack_request is not None
 
 
 def record_reinvite_2xx(
-    bridge_manager: BridgedCalls,
+    bridged_calls: BridgedCalls,
     call_end: CallPartyReference,
     response: Message,
     offer: bytes = b"",
@@ -239,10 +239,10 @@ def record_reinvite_2xx(
     The session timer, the party's Contact and the accepted SDP `offer` are stored. Return True if
     the Contact changed.
     """
-    dialog = bridge_manager.load_dialog(call_end.dialog_key) if response.status < 300 else None
+    dialog = bridged_calls.load_dialog(call_end.dialog_key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
-    on_2xx_to_own_reinvite(bridge_manager.worker, dialog, call_end.is_caller, response)
+    on_2xx_to_own_reinvite(bridged_calls.worker, dialog, call_end.is_caller, response)
     store_sent_sdp(dialog, call_end, offer)
     return dialog.edit_record(
         partial(update_remote_target, call_end=call_end, contact=remote_target(response))

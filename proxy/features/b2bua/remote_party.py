@@ -58,7 +58,7 @@ class InDialogRequestRecipient:
             if has_bridge_state(dialog.encoded_record)
             else None
         )
-        if calls is not None and calls.bridge_manager.dialog_answered_by_server(dialog) is not None:
+        if calls is not None and calls.bridged_calls.dialog_answered_by_server(dialog) is not None:
             return True  # the other party is this server, which rejects it itself
         # the server already performs this call's transfers
         if record.bridge_state or record.transfer_state:

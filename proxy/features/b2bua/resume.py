@@ -21,8 +21,8 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
 from proxy.features.auth.authentication import Authentication
-from proxy.features.b2bua.bridge_manager import BridgeManager
 from proxy.features.b2bua.bridged_media import parse_stored_address
+from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
 from proxy.features.b2bua.refer import decode_billed_user, find_leg_of_call_endpoint
 from proxy.features.b2bua.refer_handler import prepare_call_to_transfer_target
@@ -61,10 +61,10 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     The call is made as if the party being replaced had sent a REFER.
     """
     worker = core.worker
-    bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
+    bridged_calls: BridgeManager = worker.features[CallTracker].bridged_calls
     transferee = endpoint_of_transferee(dialog, transfer_state)
     call_end = transfer_state.transferor_endpoint(dialog.key)
-    transferee_call, record = bridge_manager.load_dialog(transferee.dialog_key), dialog.record()
+    transferee_call, record = bridged_calls.load_dialog(transferee.dialog_key), dialog.record()
     party_leg = find_leg_of_call_endpoint(record, call_end)
     parties = [(record, call_end)] + (
         [] if transferee_call is None else [(transferee_call.record(), transferee)]
@@ -80,9 +80,9 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
         if is_recall
         else billed_user_for_transfer_command(worker, parties)
     )
-    target_call = prepare_call_to_transfer_target(bridge_manager, dialog, transfer_state, user)
+    target_call = prepare_call_to_transfer_target(bridged_calls, dialog, transfer_state, user)
     if target_call is None or party_leg is None:
-        bridge_manager.get_or_create_transfer(dialog.key).fail(
+        bridged_calls.get_or_create_transfer(dialog.key).fail(
             b"481 Call/Transaction Does Not Exist"
         )
         return

@@ -71,7 +71,7 @@ class SessionRefreshReinvite(Reinvite):
             super().send_reinvite()
             return
         self.cseq = self.cseq or self.allocate_cseq()
-        party = self.transfer.bridge_manager.find_party(self.recipient)
+        party = self.transfer.bridged_calls.find_party(self.recipient)
         to_caller = self.recipient.is_caller
         if party is None or not self.cseq:
             self.on_sdp(b"", b"")
@@ -98,7 +98,7 @@ class SessionRefreshReinvite(Reinvite):
 
         transfer.update_stored_state(record_refresh)
         if status in DIALOG_GONE_STATUSES:
-            transfer.bridge_manager.end_call(
+            transfer.bridged_calls.end_call(
                 self.recipient.dialog_key, EndReason.REINVITE_PING_TIMEOUT
             )
         if self.uses_media_relay and status not in GLARE_STATUSES:

@@ -27,17 +27,17 @@ class TransferStateAccessor(TimerOwner):
     `dialog_key` identifies the dialog in which the transfer was requested.
     """
 
-    def __init__(self, bridge_manager: BridgedCalls, dialog_key: bytes) -> None:
-        self.bridge_manager = bridge_manager
-        self.worker = bridge_manager.worker
-        self.in_dialog_sender = bridge_manager.in_dialog_sender
+    def __init__(self, bridged_calls: BridgedCalls, dialog_key: bytes) -> None:
+        self.bridged_calls = bridged_calls
+        self.worker = bridged_calls.worker
+        self.in_dialog_sender = bridged_calls.in_dialog_sender
         self.dialog_key = dialog_key
         # if True, a stored state in the dialog belongs to a later transfer
         self.is_detached_from_stored_state = False
 
     def load_dialog(self) -> Dialog | None:
         """Return the current state of the dialog in which the transfer was requested."""
-        return self.bridge_manager.load_dialog(self.dialog_key)
+        return self.bridged_calls.load_dialog(self.dialog_key)
 
     def load_dialog_and_state(self) -> tuple[Dialog | None, TransferState | None]:
         """Return the dialog of this transfer and the `TransferState` stored in it.
@@ -65,7 +65,7 @@ class TransferStateAccessor(TimerOwner):
             transfer_state = TransferState.decode(record.transfer_state)
             return change(
                 record, transfer_state
-            ) and self.bridge_manager.store_transfer_and_update_timers(record, transfer_state)
+            ) and self.bridged_calls.store_transfer_and_update_timers(record, transfer_state)
 
         return (
             dialog is not None
@@ -108,7 +108,7 @@ class TransferStateAccessor(TimerOwner):
         """End the call to the music-on-hold server, if there is one."""
         _, transfer_state = self.load_dialog_and_state()
         dialog = (
-            self.bridge_manager.load_dialog(transfer_state.moh_call_key)
+            self.bridged_calls.load_dialog(transfer_state.moh_call_key)
             if transfer_state is not None and transfer_state.moh_call_key
             else None
         )
@@ -117,9 +117,9 @@ class TransferStateAccessor(TimerOwner):
         answered_tags = [leg.tag for leg in dialog.record().callees if leg.is_confirmed]
         # a worker crashed before sending the ACK
         if answered_tags and dialog.state == DialogState.CONFIRMED_NA:
-            self.bridge_manager.ack_and_bye(dialog.key, answered_tags[0])
+            self.bridged_calls.ack_and_bye(dialog.key, answered_tags[0])
         else:
-            self.bridge_manager.end_call(dialog.key, EndReason.DOWNSTREAM_BYE)
+            self.bridged_calls.end_call(dialog.key, EndReason.DOWNSTREAM_BYE)
 
 
 def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) -> bool:

@@ -99,8 +99,8 @@ class Transfer(TransferorDialog):
     transferor. `key` identifies the dialog in which the transfer was requested.
     """
 
-    def __init__(self, bridge_manager: BridgedCalls, key: bytes) -> None:
-        super().__init__(bridge_manager, key)
+    def __init__(self, bridged_calls: BridgedCalls, key: bytes) -> None:
+        super().__init__(bridged_calls, key)
         # the INVITE to the transfer target
         self.target_invite_server_request: ServerRequest | None = None
         # that INVITE as injected; its responses can outlive the stored state
@@ -128,7 +128,7 @@ class Transfer(TransferorDialog):
         status = b"%d %b" % (response.status, response.reason)
         if response.status >= 300:
             if self.target_invite_server_request is not None:
-                self.bridge_manager.channel_to_own_policy.ack_non_2xx_response(
+                self.bridged_calls.channel_to_own_policy.ack_non_2xx_response(
                     self.target_invite_server_request
                 )
             self.fail(status)
@@ -197,13 +197,13 @@ class Transfer(TransferorDialog):
         end = CallPartyReference(key, b"", tag, False)
         if end in self.late_2xx_acks:
             self.late_2xx_acks[end].send()
-        elif (ack := self.bridge_manager.ack_and_bye(key, tag, sdp_answer)) is not None:
+        elif (ack := self.bridged_calls.ack_and_bye(key, tag, sdp_answer)) is not None:
             self.late_2xx_acks[end] = ack
         return self.late_2xx_acks.get(end)
 
     def _last_target_cseq(self, transfer_state: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
-        target_call = self.bridge_manager.load_dialog(transfer_state.target_call_key)
+        target_call = self.bridged_calls.load_dialog(transfer_state.target_call_key)
         leg = (
             None
             if target_call is None
@@ -239,15 +239,15 @@ class Transfer(TransferorDialog):
             self.abort_after_target_answered(transfer_state.failure_reason)
         elif not transfer_state.target_sdp:
             transferee = endpoint_of_transferee(dialog, transfer_state)
-            transferee_call = self.bridge_manager.load_dialog(transferee.dialog_key)
+            transferee_call = self.bridged_calls.load_dialog(transferee.dialog_key)
             offer = transfer_state.transferee_updated_sdp or (
                 reusable_sdp_offer(transferee_call, transferee) if transferee_call else b""
             )
             connected_line = connected_line_header(
-                self.bridge_manager.dialog_tracker, transferee, transfer_state.refer_request
+                self.bridged_calls.dialog_tracker, transferee, transfer_state.refer_request
             )
             if not request_target_offer(
-                self.bridge_manager, self.dialog_key, transfer_state, offer, connected_line
+                self.bridged_calls, self.dialog_key, transfer_state, offer, connected_line
             ):
                 self.fail(b"481 Call/Transaction Does Not Exist")
         elif not self.target_to_tag:
@@ -311,7 +311,7 @@ class Transfer(TransferorDialog):
         )
         if transfer_state.target_call_callee_tag:
             connected_line = connected_line_header(
-                self.bridge_manager.dialog_tracker, transfer_state.target_endpoint
+                self.bridged_calls.dialog_tracker, transfer_state.target_endpoint
             )
             self.offerless_reinvite_to_transferee.connected_line_header = connected_line
         self.offerless_reinvite_to_transferee.send_reinvite()
@@ -391,8 +391,8 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        party = self.bridge_manager.find_party(transfer_state.target_endpoint)
-        transferee_call = self.bridge_manager.load_dialog(
+        party = self.bridged_calls.find_party(transfer_state.target_endpoint)
+        transferee_call = self.bridged_calls.load_dialog(
             endpoint_of_transferee(dialog, transfer_state).dialog_key
         )
         if party is None or transferee_call is None or not party.dialog.is_live:
@@ -473,8 +473,8 @@ class Transfer(TransferorDialog):
         if dialog is None or state is None:
             return
         transferee = endpoint_of_transferee(dialog, state)
-        target_call = self.bridge_manager.load_dialog(state.target_call_key)
-        transferee_call = self.bridge_manager.load_dialog(transferee.dialog_key)
+        target_call = self.bridged_calls.load_dialog(state.target_call_key)
+        transferee_call = self.bridged_calls.load_dialog(transferee.dialog_key)
         if (
             target_call is None
             or transferee_call is None
@@ -486,7 +486,7 @@ class Transfer(TransferorDialog):
         if bridge_dialog_records(self, dialog, state, transferee, transferee_call, target_call):
             self.worker.counters.add(CALL_TRANSFERS_COMPLETED, 1)
         if state.is_attended:
-            self.bridge_manager.notify_owning_worker(state.target_call_key)
+            self.bridged_calls.notify_owning_worker(state.target_call_key)
         self.complete_transfer()
 
     def complete_transfer(self) -> None:
@@ -504,9 +504,9 @@ class Transfer(TransferorDialog):
             _, transfer_state = self.load_dialog_and_state()
             if transfer_state is None or not transfer_state.target_ack_cseq:
                 return
-            self.ack_request = self.bridge_manager.build_ack_for_transfer_target(transfer_state)
+            self.ack_request = self.bridged_calls.build_ack_for_transfer_target(transfer_state)
             if (
-                target_call := self.bridge_manager.load_dialog(transfer_state.target_call_key)
+                target_call := self.bridged_calls.load_dialog(transfer_state.target_call_key)
             ) is not None:
                 remove_setup_state(target_call)
         if self.ack_request is not None:
@@ -555,7 +555,7 @@ class Transfer(TransferorDialog):
                 moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
             )
         if transfer_state is not None and transfer_state.is_attended:
-            restore_consultation_call(self.bridge_manager, transfer_state, status)
+            restore_consultation_call(self.bridged_calls, transfer_state, status)
         elif transfer_state is not None and self.target_to_tag:
             self._hang_up_target(transfer_state, self.target_to_tag)
         self.fail(status)
@@ -603,7 +603,7 @@ class Transfer(TransferorDialog):
             transfer_state.step = failed_state.step
             return apply_transfer_event(
                 transfer_state, TransferEvent.RECALL_TRANSFEROR
-            ) and self.bridge_manager.store_transfer_and_update_timers(record, transfer_state)
+            ) and self.bridged_calls.store_transfer_and_update_timers(record, transfer_state)
 
         dialog = self.load_dialog()
         if (
@@ -657,7 +657,7 @@ class Transfer(TransferorDialog):
         self.update_stored_state(record_departure)
         self.close()
         if abandoned:
-            self.bridge_manager.end_call(
+            self.bridged_calls.end_call(
                 self.dialog_key, bye_end_reason(bool(abandoned[0].transferor_is_caller))
             )
 
@@ -721,7 +721,7 @@ class Transfer(TransferorDialog):
                 self.worker.wall,
                 self.in_dialog_sender.timer_settings,
             )
-            return self.bridge_manager.store_transfer_and_update_timers(record, None)
+            return self.bridged_calls.store_transfer_and_update_timers(record, None)
 
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
@@ -731,14 +731,14 @@ class Transfer(TransferorDialog):
 
     def add_to_running_transfers(self) -> None:
         """Register the transfer as running on this worker."""
-        self.bridge_manager.transfers[self.dialog_key] = self
+        self.bridged_calls.transfers[self.dialog_key] = self
         self._start_timer(WATCHDOG_TIMER_ID)
 
     def _stop_if_stored_transfer_is_gone(self) -> None:
         """Stop running the transfer if the dialog record no longer holds its `TransferState` and
         the INVITE to the transfer target is not pending.
         """
-        if self.bridge_manager.transfers.get(self.dialog_key) is not self:
+        if self.bridged_calls.transfers.get(self.dialog_key) is not self:
             return
         _, transfer_state = self.load_dialog_and_state()
         server = (
@@ -760,7 +760,7 @@ class Transfer(TransferorDialog):
         """
         if self.is_detached_from_stored_state:
             return
-        self.bridge_manager.transfers.pop(self.dialog_key, None)
+        self.bridged_calls.transfers.pop(self.dialog_key, None)
         self.target_invite_server_request, self.is_detached_from_stored_state = None, True
         self._start_timer(CLEANUP_TIMER_ID)
 
@@ -783,7 +783,7 @@ class Transfer(TransferorDialog):
             self._stop_if_stored_transfer_is_gone()
         elif timer == CLEANUP_TIMER_ID:
             if self.target_invite is not None:
-                self.bridge_manager.channel_to_own_policy.handlers_by_via_branch.pop(
+                self.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(
                     self.target_invite.branch, None
                 )
             self.ack_request = self.offerless_reinvite_to_transferee = None

@@ -127,7 +127,7 @@ class TransferorDialog(TransferStateAccessor):
         party = (
             None
             if transfer_state is None
-            else self.bridge_manager.find_party(transfer_state.transferor_endpoint(self.dialog_key))
+            else self.bridged_calls.find_party(transfer_state.transferor_endpoint(self.dialog_key))
         )
         if transfer_state is None or party is None:
             return False
@@ -163,7 +163,7 @@ class TransferorDialog(TransferStateAccessor):
         `action` is the function that starts or stops it. Nothing happens if the call has no media
         relay.
         """
-        transferee_call = self.bridge_manager.load_dialog(transferee.dialog_key)
+        transferee_call = self.bridged_calls.load_dialog(transferee.dialog_key)
         media = self.worker.features.get(MediaAnchor)
         if transferee_call is not None and media is not None:
             action(

@@ -51,7 +51,7 @@ cdef class CallTracker(DialogObserver):
     cdef readonly WorkerContext worker
     cdef readonly DialogTracker dialog_tracker
     cdef ProtectedAddresses toll_fraud_protected_addresses
-    cdef public object bridge_manager, call_setup_takeover
+    cdef public object bridged_calls, call_setup_takeover
     cdef public unsigned int pid
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
     cdef on_initial_invite(self, object request)
@@ -66,8 +66,8 @@ cdef class CallTracker(DialogObserver):
         message=Message, source=Address, outer_dialog=Dialog, dialog=Dialog, first_branch=bytes,
         real_address=bytes, listener=Address, account=bytes,
     )
-    cpdef bint create_dialog(self, ForwardingState forwarding, unsigned int flags, unsigned int lifetime_s,
-                     bytes sharing_tag) except *
+    cpdef bint create_dialog(self, ForwardingState forwarding, unsigned int flags,
+                     unsigned int lifetime_s, bytes sharing_tag) except *
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
     cdef _store_rewritten_headers(self, ForwardingState forwarding)
     @cython.locals(dialog=Dialog)
@@ -84,8 +84,8 @@ cdef class CallTracker(DialogObserver):
     ) except *
     @cython.locals(forwarding=ForwardingState, client=Transaction, dialog=Dialog, contact=bytes)
     cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
-    @cython.locals(forwarding=ForwardingState, client=Transaction, destination=Address, listener=Address,
-                   socket=bytes, flags=int)
+    @cython.locals(forwarding=ForwardingState, client=Transaction, destination=Address,
+                   listener=Address, socket=bytes, flags=int)
     cdef _on_initial_response(self, Dialog dialog, BranchOwner fork, Branch branch, Message message,
                               bytes contact)
     cpdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)

@@ -142,7 +142,7 @@ class CallTracker(DialogObserver):
         self.dialog_tracker = dialog_tracker
         self.toll_fraud_protected_addresses = worker.features[ProtectedAddresses]
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
-        self.bridge_manager: Any = None  # the manager of bridged (transferred or parked) calls
+        self.bridged_calls: Any = None  # the manager of bridged (transferred or parked) calls
         # the `CallTakeover`, if this worker resumes calls in setup
         self.call_setup_takeover: Any = None
         self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
@@ -292,7 +292,7 @@ class CallTracker(DialogObserver):
             get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
             and dialog.callee_leg_offset >= 0
         ):
-            status: int = self.bridge_manager.on_in_dialog_request(forwarding, dialog)
+            status: int = self.bridged_calls.on_in_dialog_request(forwarding, dialog)
             if status != _BRIDGE_RESULT_FORWARD_NORMALLY:
                 return status
         if method == "BYE":
@@ -491,7 +491,7 @@ class CallTracker(DialogObserver):
                 forwarding, contact or remote_target(message), branch.responder_address
             )
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-                self.bridge_manager.store_exchanged_sdp(dialog, forwarding.message, message)
+                self.bridged_calls.store_exchanged_sdp(dialog, forwarding.message, message)
         if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP:
             return
         if dialog.from_caller:
@@ -559,7 +559,7 @@ class CallTracker(DialogObserver):
             dialog.on_bye_response(cseq, status)
             and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
         ):
-            self.bridge_manager.end_other_leg(dialog)
+            self.bridged_calls.end_other_leg(dialog)
 
     def _apply_target_refresh(
         self, forwarding: ForwardingState, contact: bytes, real_address: bytes
@@ -580,7 +580,7 @@ class CallTracker(DialogObserver):
         )
         dialog.on_target_refresh(sender_contact, sender_address, contact, real_address)
         if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-            self.bridge_manager.on_target_refresh(dialog, sender_contact, sender_address)
+            self.bridged_calls.on_target_refresh(dialog, sender_contact, sender_address)
 
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
         """Remember in `fork` which dialog it belongs to, after the first 2xx to its INVITE.
@@ -664,9 +664,9 @@ class CallTracker(DialogObserver):
         dialog = self.find_dialog(forwarding)
         if dialog is not None and dialog.callee_leg_offset >= 0:
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-                if self.bridge_manager.consume_ack_or_cancel(forwarding, dialog):
+                if self.bridged_calls.consume_ack_or_cancel(forwarding, dialog):
                     return False
-                if self.bridge_manager.bridge_ack_or_cancel(forwarding, dialog):
+                if self.bridged_calls.bridge_ack_or_cancel(forwarding, dialog):
                     return True
             translate_in_dialog_request_cseq(forwarding, dialog)
         return True
@@ -696,8 +696,8 @@ class CallTracker(DialogObserver):
         transaction, and return it.
         """
         if (
-            self.bridge_manager is not None
-            and (translated := self.bridge_manager.rewrite_response_for_other_leg(response))
+            self.bridged_calls is not None
+            and (translated := self.bridged_calls.rewrite_response_for_other_leg(response))
             is not None
         ):
             message: Message = translated
@@ -715,9 +715,7 @@ class CallTracker(DialogObserver):
         """Handle a response that matches no transaction, in case it belongs to a bridged call.
         Return True if it was consumed.
         """
-        return self.bridge_manager is not None and self.bridge_manager.on_unmatched_response(
-            response
-        )
+        return self.bridged_calls is not None and self.bridged_calls.on_unmatched_response(response)
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
         """Update the dialog after forwarding a response to INVITE, UPDATE or BYE statelessly."""

@@ -11,11 +11,14 @@ from proxy.sip.uri cimport parse_uri
 cdef bytes EMPTY_BYTES
 
 cpdef set_callee_cdr_fields(
-    Dialog dialog, ProtectedAddresses protected, ForwardingState forwarding, Target target, Address callee_address,
+    Dialog dialog, ProtectedAddresses protected, ForwardingState forwarding, Target target,
+    Address callee_address,
     int flags,
 )
 @cython.locals(uri=bytes, domains=Domains)
 cdef bint _to_uri_matches_aor(ForwardingState forwarding, bytes aor) except -1
 @cython.locals(tried=list)
-cdef bint _is_gateway_already_stored(Dialog dialog, ForwardingState forwarding, Target target) except -1
+cdef bint _is_gateway_already_stored(
+    Dialog dialog, ForwardingState forwarding, Target target
+) except -1
 cpdef bint is_gateway_or_retargeted_uri(ForwardingState forwarding, Target target) except -1

@@ -64,7 +64,7 @@ class SplitBrainCallLimitCheck:
         if worker.now >= self.next_check_at:
             self.next_check_at = worker.now + _MIN_CALL_LIMIT_RECHECK_INTERVAL_S
             for key in self._dialog_keys_in_profile(name, value):
-                self.call_tracker.bridge_manager.notify_owning_worker(key)
+                self.call_tracker.bridged_calls.notify_owning_worker(key)
 
     def _dialog_keys_in_profile(self, name: bytes, value: bytes) -> set[bytes]:
         """Return the dialog keys of the calls in a profile."""

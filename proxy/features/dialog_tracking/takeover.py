@@ -474,7 +474,7 @@ class CallTakeover:
         it owns the transfer. Return False if the transfer is still running or need not resend the
         INVITE.
         """
-        bridge_manager = self.call_tracker.bridge_manager
+        bridged_calls = self.call_tracker.bridged_calls
         bridge = read_bridge(target_call.encoded_record)
         key = b"" if bridge is None else bridge.transfer_dialog_key
         dialog = self.call_tracker.dialog_tracker.get_dialog(key) if key else None
@@ -483,12 +483,12 @@ class CallTakeover:
         transfer_state = read_transfer_state(dialog.encoded_record)
         if transfer_state is None or transfer_state.target_call_key != target_call.key:
             return False
-        if dialog.key in bridge_manager.transfers or not bridge_manager.needs_invite_to_target(
+        if dialog.key in bridged_calls.transfers or not bridged_calls.needs_invite_to_target(
             transfer_state
         ):
             return False
         if self.is_call_id_hash_of_this_worker(hash_call_id(dialog.call_id)):
-            bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+            bridged_calls.in_dialog_sender.run_pending_dialog_actions(
                 dialog.key, is_triggered_by_message=True
             )
         return True

@@ -83,9 +83,9 @@ class VirtualIpWatcher:
     def _stop_transfers(self, sharing_tags: set[bytes]) -> None:
         calls = self.worker.features.get(CallTracker)
         for key, transfer in (
-            [*calls.bridge_manager.transfers.items()] if calls and calls.bridge_manager else ()
+            [*calls.bridged_calls.transfers.items()] if calls and calls.bridged_calls else ()
         ):
-            dialog = transfer.bridge_manager.load_dialog(key)
+            dialog = transfer.bridged_calls.load_dialog(key)
             if (
                 dialog is None
                 or read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX) in sharing_tags
@@ -114,7 +114,7 @@ class VirtualIpWatcher:
             if client := layer.find_client_transaction(branch, "INVITE"):
                 layer.abandon_transaction(client)
         if transfer.target_invite is not None:
-            transfer.bridge_manager.channel_to_own_policy.handlers_by_via_branch.pop(
+            transfer.bridged_calls.channel_to_own_policy.handlers_by_via_branch.pop(
                 transfer.target_invite.branch, None
             )
         transfer.target_invite = None

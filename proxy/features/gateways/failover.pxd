@@ -67,8 +67,8 @@ cdef class GatewayFailover:
     cdef AsyncOperation _start_attempt(self, Gateway gateway)
     @cython.locals(request=ProxyRequest, outcome=RelayOutcome, fork=Fork)
     cdef AsyncOperation _send(self, Target target)
-    @cython.locals(outcome=RelayOutcome, fork=Fork, gateway=Gateway, result=GatewayResult, target=Target,
-                   branch=Branch, is_rejected=bint, may_fail_over=bint)
+    @cython.locals(outcome=RelayOutcome, fork=Fork, gateway=Gateway, result=GatewayResult,
+                   target=Target, branch=Branch, is_rejected=bint, may_fail_over=bint)
     cdef AsyncOperation on_awaited(self)
     @cython.locals(accepting_gateway=Gateway, index=Py_ssize_t)
     cdef _on_accepted(self, Fork fork, Gateway current_gateway)

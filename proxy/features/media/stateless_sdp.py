@@ -52,9 +52,9 @@ def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | Non
     call's media relays.
     """
     call_tracker = worker.features.get(CallTracker)
-    if call_tracker is None or call_tracker.bridge_manager is None or dialog.callee_leg_offset < 0:
+    if call_tracker is None or call_tracker.bridged_calls is None or dialog.callee_leg_offset < 0:
         return worker.features.get(MediaAnchor)
-    handler: MediaAnchor | None = call_tracker.bridge_manager.sdp_rewriter_for(
+    handler: MediaAnchor | None = call_tracker.bridged_calls.sdp_rewriter_for(
         dialog, call_tracker.stores_sdp
     )
     return handler

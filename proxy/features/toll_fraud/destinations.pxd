@@ -18,12 +18,16 @@ cdef int TARGET_FROM_SIGNED_ROUTE_FLAG
 cdef int TARGET_FROM_3XX_OR_REFER_FLAG
 cdef int TARGET_FROM_UNSIGNED_ROUTE_FLAG
 
-cpdef bint is_destination_allowed(ForwardingState forwarding, Target target, Address address) except -1
+cpdef bint is_destination_allowed(
+    ForwardingState forwarding, Target target, Address address
+) except -1
 @cython.locals(protected=ProtectedAddresses)
 cpdef bint is_toll_fraud_protected_address(WorkerContext worker, Address address) except -1
 @cython.locals(dialog=Dialog, method=str, payload=bytes, leg=Py_ssize_t, seen_at=bytes,
                source=bytes, is_verified=bint, is_party=bint)
-cdef bint _is_address_allowed_for_dialog(ForwardingState forwarding, Target target, Address address) except -1
+cdef bint _is_address_allowed_for_dialog(
+    ForwardingState forwarding, Target target, Address address
+) except -1
 cdef bint _reinvite_dials_new_number(Dialog dialog, bytes request_uri) except -1
 @cython.locals(message=Message)
 cdef bint _route_proves_recipient_is_trusted(ForwardingState forwarding) except -1
@@ -31,4 +35,6 @@ cdef bint _is_address_allowed_for_party(
     WorkerContext worker, bytes party_address, Address address, str method) except -1
 @cython.locals(message=Message, tokens=bytes)
 cpdef bytes trusted_party_route_params(ForwardingState forwarding, bint caller, bint callee)
-cdef bytes _signed_trusted_host_route_param(ForwardingState forwarding, bytes name, bytes caller_tag)
+cdef bytes _signed_trusted_host_route_param(
+    ForwardingState forwarding, bytes name, bytes caller_tag
+)

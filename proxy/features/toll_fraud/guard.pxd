@@ -17,10 +17,13 @@ cdef class TollFraudGuard(Feature):
     cpdef object on_in_dialog_request(self, ForwardingState forwarding, object policy)
     @cython.locals(received=ServerRequest)
     cpdef before_relay(self, object request, list targets)
-    cpdef on_relay_to_default_target(self, ForwardingState forwarding, Target target, bint has_own_route)
+    cpdef on_relay_to_default_target(
+        self, ForwardingState forwarding, Target target, bint has_own_route
+    )
     @cython.locals(protected=ProtectedAddresses, identity=ServerIdentity, is_suspect=bint,
                    to_protected=bint, from_trusted=bint)
     cpdef int check_destination(
-        self, ForwardingState forwarding, Target target, Address address, bint is_from_dns) except -1
+        self, ForwardingState forwarding, Target target, Address address,
+        bint is_from_dns) except -1
 
 cdef bint _is_refer(Message request) except -1

@@ -22,7 +22,9 @@ cpdef DecodedB2buaTag decode_b2bua_tag(BranchAndRouteSigner signer, bytes tag)
 @cython.locals(party=DecodedB2buaTag)
 cpdef bytes internal_tag(BranchAndRouteSigner signer, bytes tag)
 @cython.locals(did=bytes, cache_key=bytes, cached=bytes)
-cpdef bytes external_tag(BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party, bytes tag)
+cpdef bytes external_tag(
+    BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party, bytes tag
+)
 @cython.locals(changes=dict, caller=bytes)
 cpdef dict header_changes_to_mask_dialog_ids(
     BranchAndRouteSigner signer, TopologyHidingState hiding_state, bint to_callee, Message message
@@ -34,7 +36,9 @@ cpdef dict _header_changes_for_b2bua_mode(
 @cython.locals(translation=bytes)
 cpdef bytes encode_how_dialog_ids_are_masked(TopologyHidingState hiding_state, bint to_callee)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
-cpdef dict header_changes_to_unmask_dialog_ids(BranchAndRouteSigner signer, Message message, bytes translation)
+cpdef dict header_changes_to_unmask_dialog_ids(
+    BranchAndRouteSigner signer, Message message, bytes translation
+)
 @cython.locals(changes=dict, header=int, tag=bytes)
 cpdef Message unmask_tags_in_response(BranchAndRouteSigner signer, Message response)
 @cython.locals(offsets="int *", index=int)

@@ -10,7 +10,9 @@ cdef int MAX_CALL_ID_BYTES, _FIRST_NON_ASCII_CODE
 cdef unsigned int _FNV_PRIME_INVERSE, FNV_PRIME, SHARD_COUNT
 
 @cython.locals(cache_key=bytes, cached=bytes, texts=list)
-cpdef bytes external_call_id(BranchAndRouteSigner signer, bytes prefix, bytes call_id, bytes caller_tag)
+cpdef bytes external_call_id(
+    BranchAndRouteSigner signer, bytes prefix, bytes call_id, bytes caller_tag
+)
 @cython.locals(
     letters=Bytes, count=int, i=int, j=int, partial_hash="unsigned int",
     third_letter="unsigned int", before_last="unsigned int",

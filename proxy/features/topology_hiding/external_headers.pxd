@@ -11,8 +11,8 @@ cdef int CONTACT
 cdef BytesBuilder _message_buffer
 
 @cython.locals(info=bytes)
-cpdef bytes _external_contact(BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party,
-    bytes contact)
+cpdef bytes _external_contact(BranchAndRouteSigner signer, TopologyHidingState hiding_state,
+    bytes party, bytes contact)
 @cython.locals(changes=dict, contact=bytes, index=int)
 cpdef dict external_contact_changes(
     BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party, Message message

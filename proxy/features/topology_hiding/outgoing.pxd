@@ -25,7 +25,8 @@ cdef int FLAGS_OFFSET, LEG_COUNT_OFFSET, RECORD_HEADER_BYTES, FLAG_HAS_BRIDGE_ST
 cdef int VIA
 
 @cython.locals(hiding_state=TopologyHidingState, outgoing_state=TopologyHidingState,
-               message=Message, received=Message, dialog=Dialog, signer=BranchAndRouteSigner, from_caller=bint,
+               message=Message, received=Message, dialog=Dialog, signer=BranchAndRouteSigner,
+               from_caller=bint,
                to_callee=bint, has_timers=bint, kind=bytes, top_via_index=int, changes=dict,
                lower_vias=bytes,
                sender_target=bytes, encoded_timer=bytes, translation=bytes, token=bytes,

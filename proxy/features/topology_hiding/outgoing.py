@@ -75,12 +75,8 @@ def build_hidden_request(
         message = parse(forwarding.build_branch_request(target, branch, listener, breadth))
     finally:
         forwarding.topology_hiding_state = hiding_state
-    signer, received, dialog = (
-        forwarding.worker.branch_and_route_signer,
-        forwarding.message,
-        forwarding.dialog,
-    )
-    from_caller = forwarding.is_sent_by_caller
+    signer, received = forwarding.worker.branch_and_route_signer, forwarding.message
+    dialog, from_caller = forwarding.dialog, forwarding.is_sent_by_caller
     kind = DIRECTION_TO_CALLER if from_caller else DIRECTION_TO_CALLEE  # where its responses go
     if not message.to_tag and message.method != "CANCEL":
         kind = VIA_TOKEN_KIND_INITIAL_REQUEST

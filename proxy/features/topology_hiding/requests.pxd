@@ -26,13 +26,15 @@ cdef bytes DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER
 cdef int CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX, REPLACES, ROUTE
 
 @cython.locals(party=DecodedB2buaTag, request_uri=bytes, uri=Uri, tag_flag=bytes, restored=Message,
-               from_callee=bint, signer=BranchAndRouteSigner, direction=bytes, did=bytes, match=tuple)
+               from_callee=bint, signer=BranchAndRouteSigner, direction=bytes, did=bytes,
+               match=tuple)
 cpdef tuple unhide_request(WorkerContext worker, Message request)
 cdef bint _is_b2bua_contact(Uri uri, TopologyHidingState hiding_state) except -1
 cdef Message _with_internal_ids(BranchAndRouteSigner signer, Message request, bytes translation)
 @cython.locals(lines=bytes, dialog_state=TopologyHidingState, changes=dict)
 cdef tuple _restore_target_and_route(
-    BranchAndRouteSigner signer, Message request, bytes party, bytes contact, TopologyHidingState hiding_state
+    BranchAndRouteSigner signer, Message request, bytes party, bytes contact,
+    TopologyHidingState hiding_state
 )
 cdef tuple _hiding_state_from_contact(WorkerContext worker, Uri uri)
 @cython.locals(dialog=Dialog, hiding_state=TopologyHidingState, is_caller=bint, payload=bytes,

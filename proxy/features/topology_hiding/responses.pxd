@@ -45,5 +45,5 @@ cpdef Dialog _find_response_dialog(
 )
 cdef TopologyHidingState _with_callee_routes(TopologyHidingState hiding_state, list routes)
 @cython.locals(external_id=bytes, call_id=bytes)
-cdef _store_hiding_state(BranchAndRouteSigner signer, Message response, TopologyHidingState hiding_state,
-    Dialog dialog)
+cdef _store_hiding_state(BranchAndRouteSigner signer, Message response,
+    TopologyHidingState hiding_state, Dialog dialog)

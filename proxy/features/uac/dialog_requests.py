@@ -112,12 +112,12 @@ class InDialogSender:
         self.recent_481_responses = RecentlySeenMessages()
 
     @property
-    def bridge_manager(self) -> Any:
+    def bridged_calls(self) -> Any:
         """The object that manages transferred and parked calls, whose legs this server bridges as a
         B2BUA. None if dialog tracking is off.
         """
         calls = self.worker.features.get(CallTracker)
-        return None if calls is None else calls.bridge_manager
+        return None if calls is None else calls.bridged_calls
 
     def run_pending_dialog_actions(self, key: bytes, is_triggered_by_message: bool = False) -> None:
         """Carry out the actions that are due according to the record of the dialog `key`.
@@ -155,7 +155,7 @@ class InDialogSender:
             self._refresh_sessions_during_transfer(
                 dialog, pings_due(record, self.worker.wall, self.timer_settings)
             )
-            self.bridge_manager.continue_transfer_or_parking(dialog)
+            self.bridged_calls.continue_transfer_or_parking(dialog)
         elif record.next_check_at <= self.worker.wall:
             self._send_due_pings(dialog, pings_due(record, self.worker.wall, self.timer_settings))
         elif not record.bridge_state and self.tracker.store.is_split_brain():
@@ -205,7 +205,7 @@ class InDialogSender:
         if flags & layout.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
         if read_extension_field_value(payload, b"joined"):
-            self.bridge_manager.on_call_ended(
+            self.bridged_calls.on_call_ended(
                 dialog, EndReason(get_u16(payload, layout.END_REASON_OFFSET))
             )
 
@@ -236,7 +236,7 @@ class InDialogSender:
             record = dialog.record()
             self._send_byes(record)
             if record.bridge_state or record.transfer_state:
-                self.bridge_manager.on_call_ended(dialog, reason)
+                self.bridged_calls.on_call_ended(dialog, reason)
 
     def _cancel_initial_invites(self, key: bytes) -> None:
         """Cancel the dialog's initial INVITE if this worker received it."""
@@ -338,7 +338,7 @@ class InDialogSender:
             dialog_pings.append(DialogKeepalivePing(transferor_is_caller, "UPDATE"))
             if (
                 transfer_state.step == STEP_CALLING_TARGET
-                and not self.bridge_manager.get_or_create_transfer(
+                and not self.bridged_calls.get_or_create_transfer(
                     dialog.key
                 ).is_hold_reinvite_pending
             ):
@@ -357,7 +357,7 @@ class InDialogSender:
         # (`store_sent_sdp`).
         if method == "INVITE" and (timer is not None or not record.bridge_state):
             # a refresh would undo the transfer
-            if record.bridge_state and self.bridge_manager.is_being_transferred(record.key):
+            if record.bridge_state and self.bridged_calls.is_being_transferred(record.key):
                 self._on_refresh_result(
                     record.key, ping.to_caller, ignore_status, STATUS_REQUEST_PENDING
                 )
@@ -379,7 +379,7 @@ class InDialogSender:
             report = partial(self._on_refresh_result, record.key, ping.to_caller, report)
         result = None
         if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_by_server(record, leg)):
-            result = self.bridge_manager.refresh_response_handler_for(
+            result = self.bridged_calls.refresh_response_handler_for(
                 CallPartyReference(record.key, b"", leg.tag, ping.to_caller)
             )
         self.send_in_dialog_request(
@@ -436,7 +436,7 @@ class InDialogSender:
             and bool(transfer_state.transferor_is_caller) == to_caller
             and not transfer_state.cancels_on_transferor_hangup
         ):
-            self.bridge_manager.get_or_create_transfer(key).on_transferor_hung_up()
+            self.bridged_calls.get_or_create_transfer(key).on_transferor_hung_up()
         else:
             self.end_call(dialog, reason)
 
@@ -588,7 +588,7 @@ class InDialogSender:
         """
         if method not in SESSION_UPDATE_METHODS or not content.body:
             return content
-        return replace(content, body=self.bridge_manager.rewrite_sdp_origin(party, content.body))
+        return replace(content, body=self.bridged_calls.rewrite_sdp_origin(party, content.body))
 
     def _deliver_to_local_uas(
         self,
@@ -607,7 +607,7 @@ class InDialogSender:
         """
 
         def deliver() -> None:
-            self.bridge_manager.uas_for_call_parking.on_server_generated_request(
+            self.bridged_calls.uas_for_call_parking.on_server_generated_request(
                 record, leg, method, cseq, content.body, on_response
             )
             on_status(STATUS_OK)

@@ -8,9 +8,9 @@ from proxy.dialog.sweep import DialogSweep
 class NotifyingSweep(DialogSweep):
     """A timekeeper sweep that notifies the worker of each dialog that is due."""
 
-    def __init__(self, bridge_manager) -> None:
-        super().__init__(bridge_manager.dialog_tracker)
-        self.bridge_manager = bridge_manager
+    def __init__(self, bridged_calls) -> None:
+        super().__init__(bridged_calls.dialog_tracker)
+        self.bridged_calls = bridged_calls
 
     def on_ongoing_dialog_timer(self, dialog) -> None:
-        self.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+        self.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)

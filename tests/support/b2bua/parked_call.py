@@ -22,7 +22,7 @@ class ParkRetrieval(Harness):
         self.call(self.carrier, carrier_sdp)
         ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
         # the call keeps counting against its gateway
-        assert self.world.bridge_manager.load_dialog(key).join_profile(
+        assert self.world.bridged_calls.load_dialog(key).join_profile(
             GATEWAY_CALLS_PROFILE, b"carrier", 0
         )
         self.call(self.desk, desk_sdp)

@@ -97,7 +97,7 @@ class RandomTransfer(BlindTransfer):
 
     def sweep(self) -> None:
         """Run the timekeeper's sweep and deliver the resulting messages."""
-        NotifyingSweep(self.world.bridge_manager).process_due_dialogs()
+        NotifyingSweep(self.world.bridged_calls).process_due_dialogs()
         self.deliver(self.world.collect_sent_messages())
 
     def sweep_three_times(self) -> None:
@@ -140,8 +140,8 @@ class RandomTransfer(BlindTransfer):
             self.send(phone, refer)
         elif event == "is ended":
             key, _ = self.world.dialog_table.scan(0, 9)[0][-1]
-            self.world.bridge_manager.in_dialog_sender.end_call(
-                self.world.bridge_manager.load_dialog(key), EndReason.MI_TERMINATION
+            self.world.bridged_calls.in_dialog_sender.end_call(
+                self.world.bridged_calls.load_dialog(key), EndReason.MI_TERMINATION
             )
         else:
             return ""
@@ -165,8 +165,8 @@ class RandomTransfer(BlindTransfer):
         """Assert that the worker holds no transfer state and has logged no error."""
         world = self.world
         assert (
-            world.bridge_manager.transfers,
-            world.bridge_manager.channel_to_own_policy.handlers_by_via_branch,
+            world.bridged_calls.transfers,
+            world.bridged_calls.channel_to_own_policy.handlers_by_via_branch,
         ) == ({}, {})
         assert world.transaction_and_timer_counts() == (0, 0, 0)
         assert not [event for event in world.log.events if event[0] == "error"]

@@ -388,14 +388,14 @@ class Flow:
     def remaining(self) -> list[str]:
         servers, clients, timers = self.world.transaction_and_timer_counts()
         tracker = self.world.worker.features.get(CallTracker)
-        bridge_manager = None if tracker is None else tracker.bridge_manager
+        bridged_calls = None if tracker is None else tracker.bridged_calls
         registries = (
             []
-            if bridge_manager is None
+            if bridged_calls is None
             else [
-                bridge_manager.transfers,
-                bridge_manager.reinvites_for_target_sdp_offer,
-                bridge_manager.channel_to_own_policy.handlers_by_via_branch,
+                bridged_calls.transfers,
+                bridged_calls.reinvites_for_target_sdp_offer,
+                bridged_calls.channel_to_own_policy.handlers_by_via_branch,
             ]
         )
         transfer_count = sum(map(len, registries))

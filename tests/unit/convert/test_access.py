@@ -48,14 +48,17 @@ def test_query_fails_closed_only_at_limits_that_the_old_server_lacks(tmp_path, l
 def test_http_request_fails_closed_only_at_limits_that_the_old_server_lacks(monkeypatch):
     monkeypatch.setattr(access, "sipherd", http_lookup, raising=False)
     for failure in (http_lookup.LOOKUP_TIMED_OUT, http_lookup.LOOKUP_UNREACHABLE):
-        assert access.checked(None, http_lookup.failed_http_result(failure)).status == 0
+        assert (
+            access.raise_if_limit_exceeded(None, http_lookup.failed_http_result(failure)).status
+            == 0
+        )
     for result in (
         http_lookup.failed_http_result(http_lookup.LOOKUP_RESPONSE_TOO_LARGE),
         http_lookup.failed_http_result(http_lookup.LOOKUP_LIMIT_EXCEEDED),
         SqlResult(failure=FAILURE_TEXT_BY_QUERY_STATUS[QueryStatus.TIMED_OUT]),
     ):
         with pytest.raises(RuntimeError, match=result.failure):
-            access.checked(None, result)
+            access.raise_if_limit_exceeded(None, result)
 
 
 def test_limits_are_as_wide_as_the_original(tmp_path):

@@ -144,7 +144,7 @@ def test_messages_are_freed_once_a_branch_answers(tmp_path):
     request = flow.world.layer.server_transactions.list_by_method("INVITE")[0].transaction_user
     context = request.fork
     flow.run(["reply bob 202", "reply bob2 487"])
-    assert (request.fork, context.relay, context.branches[0].forwarded_response) == (
+    assert (request.fork, context.forwarding, context.branches[0].forwarded_response) == (
         None,
         None,
         b"",

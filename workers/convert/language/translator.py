@@ -133,11 +133,8 @@ class RouteTranslator(TranslationScope):
         is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
         self.flow_state = entry_state = entry_state or REQUEST_ARRIVAL_STATE
         if kind == "onreply_route":
-            fact = (
-                RequestFact.IN_NAMED_REPLY_ROUTE
-                if block.name
-                else RequestFact.IN_DEFAULT_REPLY_ROUTE
-            )
+            named, default = RequestFact.IN_NAMED_REPLY_ROUTE, RequestFact.IN_DEFAULT_REPLY_ROUTE
+            fact = named if block.name else default
             self.flow_state = entry_state.with_facts([fact, RequestFact.FINAL_RESPONSE])
         self.current_function = RouteTranslationState(key, context)
         self.flow_state_at_returns = UNREACHABLE_CODE_STATE

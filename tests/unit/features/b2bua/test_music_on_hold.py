@@ -345,7 +345,7 @@ def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
     if step == "heard":
         harness.new_methods(carrier)
         harness.world.start_worker()
-        harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+        harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
             transferred_call_key(harness)
         )
         harness.advance(1)
@@ -369,11 +369,11 @@ class ClickToDial(Harness):
             ClickToDialParty(b"sip:%b@example.com" % name, b"For " + name)
             for name in (b"101", b"102")
         ]
-        tracker = self.world.bridge_manager.dialog_tracker
+        tracker = self.world.bridged_calls.dialog_tracker
         dialog = create_originated_call(
             tracker, *both, {}, (b"one", b"two"), renegotiate=renegotiates
         )
-        self.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+        self.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
         self.advance()
         self.answer(self.first, own)
 
@@ -443,14 +443,14 @@ def test_first_party_gets_ack_before_bye(tmp_path):
     assert harness.received_methods(harness.first) == ["INVITE", "ACK", "BYE"]
     harness.send(harness.first, harness.first.reply(200, "BYE"))
     harness.advance(100)
-    assert not harness.world.bridge_manager.channel_to_own_policy.handlers_by_via_branch
+    assert not harness.world.bridged_calls.channel_to_own_policy.handlers_by_via_branch
 
 
 def test_replacement_worker_accepts_answer_of_second_party(tmp_path):
     harness = ClickToDial(tmp_path)
     first, second = harness.first, harness.second
     harness.world.start_worker()
-    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
     harness.advance()

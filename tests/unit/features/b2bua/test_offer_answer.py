@@ -182,10 +182,10 @@ def test_replacement_worker_offers_changed_port(tmp_path, has_moved):
 @pytest.mark.parametrize("policy", [None, RENEGOTIATING_POLICY])
 def test_offer_of_target_goes_first_after_glare(tmp_path, policy):
     harness = BlindTransfer(tmp_path, policy=policy)
-    third, carrier, bridge_manager = harness.target, harness.carrier, harness.world.bridge_manager
-    bridge_manager.transfers = {
-        b"another call": bridge_manager.get_or_create_transfer(b"another call"),
-        **bridge_manager.transfers,
+    third, carrier, bridged_calls = harness.target, harness.carrier, harness.world.bridged_calls
+    bridged_calls.transfers = {
+        b"another call": bridged_calls.get_or_create_transfer(b"another call"),
+        **bridged_calls.transfers,
     }
     harness.answer(third, TARGET_SDP)
     harness.answer(carrier, build_sdp(4002))

@@ -101,7 +101,7 @@ def test_replacement_worker_continues_retrieval(tmp_path):
     keys = [key for key, _ in harness.world.dialog_table.scan(0, 9)[0]]
     harness.world.start_worker()
     for key in keys:
-        harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
+        harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(key)
     harness.advance(1)
     harness.answer(harness.carrier, CARRIER_SDP)
     assert harness.received_methods(harness.desk) == []
@@ -123,7 +123,7 @@ def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
     harness.world.start_worker()
     harness.send(desk, desk.in_dialog("BYE"))
     for _ in range(4):
-        NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+        NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
         harness.advance(1)
     for _ in range(2):  # one re-INVITE for the departed retriever, one to park the caller again
         harness.answer(carrier, CARRIER_SDP)
@@ -228,7 +228,7 @@ def assert_retrieved(harness: BlindTransfer, desk: DeskPhone) -> None:
     sdp_by_phone = {desk: DESK_SDP, harness.carrier: CARRIER_SDP}
     done = {message.branch for message in harness.carrier.received}
     for _ in range(5):
-        NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+        NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
         harness.advance(1)
         for phone, text in sdp_by_phone.items():
             messages = [
@@ -283,7 +283,7 @@ def test_no_recall_while_park_is_still_in_progress(tmp_path):
 
     harness, Harness.last = PendingPark(tmp_path, policy=with_registrar(policy)), None
     for methods in ([], ["INVITE"]):
-        NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+        NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
         harness.advance(1)
         assert harness.new_methods(harness.target) == methods
         harness.answer(harness.carrier, CARRIER_SDP)
@@ -420,7 +420,7 @@ def test_parked_call_times_out_after_given_seconds(tmp_path):
     for seconds, methods in ((4, []), (1, ["BYE"])):
         (
             harness.world.wait(seconds),
-            NotifyingSweep(harness.world.bridge_manager).process_due_dialogs(),
+            NotifyingSweep(harness.world.bridged_calls).process_due_dialogs(),
         )
         harness.advance()
         assert [message.method for message in phone.received if message.is_request] == methods
@@ -430,7 +430,7 @@ def test_leaving_a_slot_keeps_other_profiles(tmp_path):
     harness = Harness(tmp_path, "101", policy=POLICY)
     call_parking_slot(harness)
     ((key, _),) = harness.world.dialog_table.scan(0, 9)[0]
-    dialog = harness.world.bridge_manager.load_dialog(key)
+    dialog = harness.world.bridged_calls.load_dialog(key)
     assert dialog.join_profile(GATEWAY_CALLS_PROFILE, b"carrier", 0)
     assert dialog.join_profile(PARKED_CALLS_PROFILE, b"702@example.com", 1)
     free_parking_slot(dialog)

@@ -97,11 +97,11 @@ def test_transferor_is_notified_of_failure_missed_by_its_worker(
 ):
     """The call to the transfer target ends while the worker crashes."""
     harness = RandomTransfer(tmp_path, policies.transfer_renegotiate)
-    bridge_manager = harness.world.bridge_manager
+    bridged_calls = harness.world.bridged_calls
     transfer_state = read_transfer_state(
-        bridge_manager.load_dialog(transferred_call_key(harness)).encoded_record
+        bridged_calls.load_dialog(transferred_call_key(harness)).encoded_record
     )
-    assert bridge_manager.load_dialog(transfer_state.target_call_key).end(
+    assert bridged_calls.load_dialog(transfer_state.target_call_key).end(
         DialogEvent.ENDED_BY_SERVER, reason, code
     )
     harness.world.start_worker()
@@ -138,7 +138,7 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
     peers = {name: harness.info_receiver(name) for name in left if name not in harness.hung_up}
     assert all(peers.values())
-    assert not harness.world.bridge_manager.reinvites_for_target_sdp_offer, (
+    assert not harness.world.bridged_calls.reinvites_for_target_sdp_offer, (
         "no offer request is left over"
     )
     assert all(peers.get(other, name) == name for name, other in peers.items())
@@ -153,6 +153,6 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     assert_as_recorded(request, f"seed {seed:03}", lines)
     for _ in range(5):  # from here on no phone sends anything
         harness.world.wait(50)
-        NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+        NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
     harness.world.wait(100)
     harness.assert_nothing_is_left()

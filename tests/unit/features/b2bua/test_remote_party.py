@@ -98,7 +98,7 @@ def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, supp
     for contact in ("sip:alice@192.0.2.8", call.alice.contact, "sip:alice@192.0.2.9"):
         call.kit.register("sip:alice@example.com", contact)
     world, (record,) = call.kit.world, call.records()
-    dialog = world.bridge_manager.load_dialog(record.key)
+    dialog = world.bridged_calls.load_dialog(record.key)
     assert dialog.edit_record(lambda record: not change(record))
     dialog.callee_leg_offset, dialog.from_caller = (
         find_leg_offset(dialog.encoded_record, record.callees[0].tag),

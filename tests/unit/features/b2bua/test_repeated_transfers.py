@@ -62,9 +62,9 @@ def test_refer_in_bridged_call_is_handled_by_proxy(tmp_path):
 def test_ending_the_call_cancels_ringing_transfer_target(tmp_path):
     harness = BlindTransfer(tmp_path)
     harness.answer(harness.target, status=180)
-    bridge_manager = harness.world.bridge_manager
-    bridge_manager.in_dialog_sender.end_call(
-        bridge_manager.load_dialog(transferred_call_key(harness)), EndReason.MI_TERMINATION
+    bridged_calls = harness.world.bridged_calls
+    bridged_calls.in_dialog_sender.end_call(
+        bridged_calls.load_dialog(transferred_call_key(harness)), EndReason.MI_TERMINATION
     )
     harness.advance()
     assert harness.new_methods(harness.target)[-1] == "CANCEL"
@@ -77,7 +77,7 @@ def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, worker_sur
     for _ in range(4):
         harness.world.start_worker()
         for _ in range(1 + worker_survives):
-            harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+            harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
                 transferred_call_key(harness)
             )
             harness.advance()
@@ -88,19 +88,19 @@ def complete_transfer(directory, policy=None):
     """Complete a transfer of the carrier to 103; return the office and the dialog with 103."""
     harness = BlindTransfer(directory, policy=policy)
     key = read_transfer_state(
-        harness.world.bridge_manager.load_dialog(transferred_call_key(harness)).encoded_record
+        harness.world.bridged_calls.load_dialog(transferred_call_key(harness)).encoded_record
     ).target_call_key
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
     harness.new_methods(harness.target), harness.new_methods(harness.carrier)
-    return harness, harness.world.bridge_manager.load_dialog(key)
+    return harness, harness.world.bridged_calls.load_dialog(key)
 
 
 def test_replacement_worker_ends_other_bridged_leg(tmp_path):
     harness, call = complete_transfer(tmp_path)
     assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(call.key)
+    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(call.key)
     harness.advance()
     assert harness.new_methods(harness.carrier) == ["BYE"]
 
@@ -115,7 +115,7 @@ def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
 def test_ping_after_transfer_does_not_repeat_old_sdp(tmp_path):
     harness, _ = complete_transfer(tmp_path, with_registrar(partial(transfers, policy=with_pings)))
     harness.world.wait(300)
-    NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+    NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
     harness.advance()
     assert (
         harness.new_methods(harness.carrier) == harness.new_methods(harness.target) == ["OPTIONS"]
@@ -141,16 +141,16 @@ def test_ack_from_departed_transferor_is_not_bridged(tmp_path):
 
 def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
     harness = BlindTransfer(tmp_path)
-    bridge_manager, handed_over = harness.world.bridge_manager, []
+    bridged_calls, handed_over = harness.world.bridged_calls, []
     harness.answer(harness.target, TARGET_SDP)
     harness.world.worker.hand_over_to_call_id_owner = lambda listener, source, data: (
         not handed_over.append(data)
     )
-    assert bridge_manager.send_to_owning_worker(
+    assert bridged_calls.send_to_owning_worker(
         transferred_call_key(harness), harness.carrier.reply(200, "INVITE", SDP, body=CARRIER_SDP)
     )
     harness.world.worker.hand_over_to_call_id_owner = None
-    bridge_manager.on_worker_message(handed_over[0][1:])
+    bridged_calls.on_worker_message(handed_over[0][1:])
     harness.advance()
     assert harness.new_methods(harness.carrier) == ["INVITE", "ACK"]
 
@@ -161,15 +161,15 @@ def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
 def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     """They are also no longer needed once the call that carried the REFER has ended."""
     harness, Harness.last = BlindTransfer(tmp_path), None
-    bridge_manager, key = harness.world.bridge_manager, transferred_call_key(harness)
-    assert bridge_manager.get_or_create_transfer(key).set_fields_in_transfer_state(
+    bridged_calls, key = harness.world.bridged_calls, transferred_call_key(harness)
+    assert bridged_calls.get_or_create_transfer(key).set_fields_in_transfer_state(
         step=step or STEP_CALLING_TARGET, target_call_key=b"new", moh_call_key=b"music"
     )
-    assert step or bridge_manager.load_dialog(key).end(
+    assert step or bridged_calls.load_dialog(key).end(
         DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0
     )
     expected = [
-        bridge_manager.is_transfer_active(call_key, key)
+        bridged_calls.is_transfer_active(call_key, key)
         for call_key in (key, b"new", b"music", b"other")
     ]
     assert expected == [step == STEP_CALLING_TARGET] * 3 + [False]
@@ -252,7 +252,7 @@ def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.world.start_worker()
-    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
     harness.advance()
@@ -267,18 +267,18 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     """The party in the other call is not left in a call without a peer."""
     harness = BlindTransfer(tmp_path)
     harness.answer(harness.target, TARGET_SDP)
-    bridge_manager, key = harness.world.bridge_manager, transferred_call_key(harness)
-    assert bridge_manager.get_or_create_transfer(key).set_fields_in_transfer_state(
+    bridged_calls, key = harness.world.bridged_calls, transferred_call_key(harness)
+    assert bridged_calls.get_or_create_transfer(key).set_fields_in_transfer_state(
         step=STEP_BRIDGING_CALLS
     )
-    ended = bridge_manager.load_dialog(
-        (key, read_transfer_state(bridge_manager.load_dialog(key).encoded_record).target_call_key)[
+    ended = bridged_calls.load_dialog(
+        (key, read_transfer_state(bridged_calls.load_dialog(key).encoded_record).target_call_key)[
             ends
         ]
     )
     assert ended.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     harness.world.start_worker()
-    harness.world.bridge_manager.get_or_create_transfer(key).bridge_calls()
+    harness.world.bridged_calls.get_or_create_transfer(key).bridge_calls()
     harness.advance()
     assert b" 487 " in harness.transferor.last("NOTIFY").body
     assert ends or harness.new_methods(harness.target)[-1] == "BYE"
@@ -299,7 +299,7 @@ def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
         harness.answer(third, status=status)
     assert "BYE" not in harness.new_methods(third)
     assert ("BYE" in harness.new_methods(harness.carrier)) == (status != 200)
-    (leg,) = harness.world.bridge_manager.load_dialog(call.key).record().callees
+    (leg,) = harness.world.bridged_calls.load_dialog(call.key).record().callees
     assert leg.ended_at_ms > leg.answered_at_ms
 
 
@@ -361,8 +361,8 @@ def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
 
 def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
     harness, call = complete_transfer(tmp_path)
-    bridge_manager, third, Harness.last = harness.world.bridge_manager, harness.target, None
-    other = bridge_manager.find_bridged_dialog(call).key
+    bridged_calls, third, Harness.last = harness.world.bridged_calls, harness.target, None
+    other = bridged_calls.find_bridged_dialog(call).key
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     for step in (
         STEP_CALLING_TARGET,
@@ -372,9 +372,9 @@ def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
         STEP_CALLS_BRIDGED,
         STEP_TRANSFER_FAILED,
     ):
-        assert bridge_manager.get_or_create_transfer(call.key).set_fields_in_transfer_state(
+        assert bridged_calls.get_or_create_transfer(call.key).set_fields_in_transfer_state(
             step=step
         )
-        assert bridge_manager.is_being_transferred(other) == (
+        assert bridged_calls.is_being_transferred(other) == (
             step in (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET, STEP_BRIDGING_CALLS)
         )

@@ -39,14 +39,14 @@ def test_billed_account_carries_over_to_new_call(payer):
     """Alice has called an external number and is bridged to another external number."""
     call = Call()
     (before,) = call.records()
-    bridge_manager = call.kit.world.bridge_manager
-    dialog = bridge_manager.load_dialog(before.key)
+    bridged_calls = call.kit.world.bridged_calls
+    dialog = bridged_calls.load_dialog(before.key)
     if payer != b"alice@example.com":  # this user's phone had forwarded the call
         assert dialog.edit_record(lambda record: setattr(record, "forwarded_by", payer) is None)
     callee = CallPartyReference(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     (invite,) = call.kit.world.collect_sent_messages()
     assert str(invite) == "198.51.100.9:5060 INVITE sip:0900@198.51.100.9"
     assert invite.header("From").startswith("<sip:alice@example.com>;tag=")
@@ -54,7 +54,7 @@ def test_billed_account_carries_over_to_new_call(payer):
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (payer, b"b2b_bridge")
     call.kit.world.start_worker()
-    call.kit.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    call.kit.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     assert str(call.kit.world.collect_sent_messages()[0]) == str(invite)
     assert call.kit.world.count("sipherd:transfers") == 1
 
@@ -84,8 +84,8 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
     for number, name in enumerate(("alice", "bob"), 1):
         flow.run([f"registered {name} 192.0.2.{number}:5060 to={listeners[number]}"])
     flow.run(["invite alice bob call_id=x", "reply bob 200", "ack alice"])
-    bridge_manager = flow.world.bridge_manager
-    dialog = bridge_manager.load_dialog(b"x\0alice2")
+    bridged_calls = flow.world.bridged_calls
+    dialog = bridged_calls.load_dialog(b"x\0alice2")
     transfer_state = make_server_initiated_transfer(
         CallPartyReference(dialog.key, dialog.did, b"bob", is_caller),
         ABROAD,
@@ -96,7 +96,7 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
         lambda record: not setattr(record, "forwarded_by", b"a@b@example.com")
     )
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
     payer = resume.billed_user_for_transfer_command(
         flow.world.worker, [(dialog.record(), transfer_state.transferor_endpoint(dialog.key))]
@@ -109,14 +109,14 @@ def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     flow.run(["world dialogs=99", "phone far 198.51.100.7:5060", "registered bob 192.0.2.2:5060"])
     flow.run(['invite far bob call_id=x from="<sip:49@far.example>;tag=far"', "reply bob 200"])
     flow.run(["ack far"])
-    dialog = flow.world.bridge_manager.load_dialog(b"x\0far")
+    dialog = flow.world.bridged_calls.load_dialog(b"x\0far")
     transfer_state = make_server_initiated_transfer(
         CallPartyReference(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
     )
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    flow.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    flow.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     assert (
-        flow.world.bridge_manager.load_dialog(transfer_state.target_call_key).record().forwarded_by
+        flow.world.bridged_calls.load_dialog(transfer_state.target_call_key).record().forwarded_by
         == b"bob@example.com"
     )
 
@@ -125,15 +125,15 @@ def test_unauthenticated_from_identity_is_not_billed():
     """A caller that needs no password claims to be alice, whose own phone is elsewhere."""
     call = Call()
     (before,) = call.records()
-    bridge_manager = call.kit.world.bridge_manager
-    dialog = bridge_manager.load_dialog(before.key)
+    bridged_calls = call.kit.world.bridged_calls
+    dialog = bridged_calls.load_dialog(before.key)
     assert dialog.edit_record(
         lambda record: setattr(record, "flags", record.flags & ~FLAG_CALLER_AUTHENTICATED) is None
     )
     callee = CallPartyReference(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
     assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     assert call.kit.world.collect_sent_messages() == []
 
 
@@ -153,7 +153,7 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     """Of two concurrent transfers, the second finds the transfer target's call already bridged."""
     call = Call()
     (before,) = call.records()
-    bridge_manager = call.kit.world.bridge_manager
+    bridged_calls = call.kit.world.bridged_calls
     caller = CallPartyReference(before.key, b"", before.callees[0].tag, True)
     transfer_state = TransferState(
         STEP_AWAITING_TARGET_OFFER,
@@ -161,23 +161,23 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
         target_call_callee_tag=caller.callee_tag,
         target_is_caller=1,
     )
-    assert request_target_offer(bridge_manager, b"a call", transfer_state, b"", b"")
-    assert request_target_offer(bridge_manager, b"a call", transfer_state, b"", b""), (
+    assert request_target_offer(bridged_calls, b"a call", transfer_state, b"", b"")
+    assert request_target_offer(bridged_calls, b"a call", transfer_state, b"", b""), (
         "the same transfer may claim it again after a worker crash"
     )
-    assert not request_target_offer(bridge_manager, b"another call", transfer_state, b"", b"")
-    assert bridge_manager.load_dialog(before.key).edit_record(
+    assert not request_target_offer(bridged_calls, b"another call", transfer_state, b"", b"")
+    assert bridged_calls.load_dialog(before.key).edit_record(
         lambda record: mark_party_as_departed(record, caller, caller) is None
     )
-    assert not request_target_offer(bridge_manager, b"a call", transfer_state, b"", b"")
+    assert not request_target_offer(bridged_calls, b"a call", transfer_state, b"", b"")
 
 
 def test_transferee_is_not_moved_into_ended_call():
     call = Call()
     (before,) = call.records()
-    call.kit.world.bridge_manager.end_call(before.key, EndReason.MI_TERMINATION)
+    call.kit.world.bridged_calls.end_call(before.key, EndReason.MI_TERMINATION)
     assert not request_target_offer(
-        call.kit.world.bridge_manager,
+        call.kit.world.bridged_calls,
         b"a call",
         TransferState(STEP_AWAITING_TARGET_OFFER, target_call_key=before.key),
         b"",
@@ -210,13 +210,13 @@ def test_consultation_call_must_be_live_and_include_transferor(change, expected)
     """Otherwise the Replaces is passed to the transfer target, whose phone may know the dialog."""
     call = Call()
     (before,) = call.records()
-    bridge_manager, (leg,) = call.kit.world.bridge_manager, before.callees
-    assert bridge_manager.load_dialog(before.key).edit_record(
+    bridged_calls, (leg,) = call.kit.world.bridged_calls, before.callees
+    assert bridged_calls.load_dialog(before.key).edit_record(
         lambda record: not change(record, record.callees[0])
     )
     name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
     consultation = find_consultation_call(
-        bridge_manager, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
+        bridged_calls, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
     )
     assert (consultation and consultation[0]) == (
         CallPartyReference(before.key, before.did.encode(), leg.tag, True) if expected else None
@@ -225,43 +225,42 @@ def test_consultation_call_must_be_live_and_include_transferor(change, expected)
 
 def test_first_party_may_ring_for_a_minute():
     kit = Call().kit
-    bridge_manager = kit.world.bridge_manager
+    bridged_calls = kit.world.bridged_calls
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(
-        bridge_manager.dialog_tracker, *both, {b"ticket": b"17"}, (b"one", b"two")
+        bridged_calls.dialog_tracker, *both, {b"ticket": b"17"}, (b"one", b"two")
     )
-    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     (invite,) = kit.world.collect_sent_messages()
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     kit.answer(invite, 180)
     for _ in range(60):
         assert not kit.advance(1)
-        NotifyingSweep(bridge_manager).process_due_dialogs()
-    record = bridge_manager.load_dialog(dialog.key).record()
+        NotifyingSweep(bridged_calls).process_due_dialogs()
+    record = bridged_calls.load_dialog(dialog.key).record()
     assert (record.state, record.forwarded_by) == (DialogState.EARLY, b"carol@example.com")
     assert record.variables == {b"ticket": b"17"}
     for _ in range(2):  # its worker reports progress every second
         assert not kit.advance(1)
         assert (
-            bridge_manager.load_dialog(dialog.key).record().next_check_at
-            > kit.world.worker.wall + 1
+            bridged_calls.load_dialog(dialog.key).record().next_check_at > kit.world.worker.wall + 1
         )
     kit.world.start_worker()  # the replacement worker resumes the call
     assert not kit.advance(3)
-    NotifyingSweep(kit.world.bridge_manager).process_due_dialogs()
+    NotifyingSweep(kit.world.bridged_calls).process_due_dialogs()
     assert str(kit.world.collect_sent_messages()[0]) == str(invite)
 
 
 @pytest.mark.parametrize("first", [ABROAD, b"sip:example.com"])
 def test_local_party_of_the_two_is_billed(first):
     kit = Call().kit
-    bridge_manager = kit.world.bridge_manager
+    bridged_calls = kit.world.bridged_calls
     both = ClickToDialParty(first, b""), ClickToDialParty(b"sip:c%61rol@192.0.2.100", b"")
-    dialog = create_originated_call(bridge_manager.dialog_tracker, *both, {}, (b"one", b"two"))
-    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    dialog = create_originated_call(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
+    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     invites = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
     assert [*map(str, kit.world.collect_sent_messages())] == invites * (first == ABROAD)
-    assert bridge_manager.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
+    assert bridged_calls.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
 
 
 @pytest.mark.parametrize(
@@ -271,17 +270,17 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, methods):
     """A 2xx without SDP also counts as a failure, because no media could be set up."""
     kit = Call().kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    bridge_manager, servers = kit.world.bridge_manager, kit.world.transaction_and_timer_counts()[0]
+    bridged_calls, servers = kit.world.bridged_calls, kit.world.transaction_and_timer_counts()[0]
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(bridge_manager.dialog_tracker, *both, {}, (b"one", b"two"))
-    bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    dialog = create_originated_call(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
+    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     (invite,) = kit.world.collect_sent_messages()
     sent = kit.answer(invite, status) + kit.advance(1)
     assert [datagram.message.method for datagram in sent][: len(methods)] == methods
     assert {datagram.to.host for datagram in sent} == {b"192.0.2.3"}
-    assert bridge_manager.load_dialog(dialog.key).record().state == DialogState.DELETED
-    assert not bridge_manager.load_dialog(dialog.key).record().transfer_state
-    assert not bridge_manager.transfers
+    assert bridged_calls.load_dialog(dialog.key).record().state == DialogState.DELETED
+    assert not bridged_calls.load_dialog(dialog.key).record().transfer_state
+    assert not bridged_calls.transfers
     again = kit.answer(invite, status) + kit.advance(0)
     assert [datagram.message.method for datagram in again] == ["ACK"]
     kit.advance(10)
@@ -293,23 +292,23 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, methods):
 def test_worker_that_owns_call_is_notified_to_continue():
     """The owner may differ from the worker that stored the plan."""
     kit = Call().kit
-    bridge_manager, worker = kit.world.bridge_manager, kit.world.worker
+    bridged_calls, worker = kit.world.bridged_calls, kit.world.worker
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(bridge_manager.dialog_tracker, *both, {}, (b"one", b"two"))
+    dialog = create_originated_call(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
     handed_over: list[tuple[int, bytes, bytes]] = []
     worker.hand_over_to_call_id_owner = lambda *notice: not handed_over.append(notice)
-    bridge_manager.notify_owning_worker(dialog.key)
+    bridged_calls.notify_owning_worker(dialog.key)
     assert kit.world.collect_sent_messages() == []
     ((listener, _, data),) = handed_over
     assert (listener, data[0]) == (LISTENER_ID_FOR_IPC_MESSAGES, BRIDGED_LEG_ACTION_DUE_IPC_TYPE)
     assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
     worker.hand_over_to_call_id_owner = None
-    bridge_manager.on_worker_message(data[1:])
+    bridged_calls.on_worker_message(data[1:])
     assert [datagram.line for datagram in kit.world.collect_sent_messages()] == [
         "INVITE sip:carol@192.0.2.3:5060"
     ]
     # the call has ended in the meantime
-    bridge_manager.on_worker_message(data[1:].replace(dialog.key, b"gone\0tag\0"))
+    bridged_calls.on_worker_message(data[1:].replace(dialog.key, b"gone\0tag\0"))
     assert kit.world.collect_sent_messages() == []
 
 
@@ -320,12 +319,12 @@ def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     key, invites = (
         create_originated_call(
-            kit.world.bridge_manager.dialog_tracker, *both, {}, (b"one", b"two")
+            kit.world.bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")
         ).key,
         [],
     )
     for _ in range(5):
-        kit.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
+        kit.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(key)
         invites.append(
             any(
                 datagram.line.startswith("INVITE") for datagram in kit.world.collect_sent_messages()
@@ -382,7 +381,7 @@ def test_first_2xx_to_ping_updates_remote_target():
     (before,) = call.records()
     (leg,), targets = before.callees, []
     ping = SessionRefreshResponseHandler(
-        call.kit.world.bridge_manager, CallPartyReference(before.key, b"", leg.tag, False)
+        call.kit.world.bridged_calls, CallPartyReference(before.key, b"", leg.tag, False)
     )
     for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
         data = call.answer.message.data.replace(b" 200 ", status, 1)

@@ -119,7 +119,7 @@ def test_no_refresh_while_transfer_offer_is_pending(tmp_path):
 
 def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
     harness = SessionTimerTransfer(tmp_path, policies.transfer_cancel_on_leave)
-    dialog = harness.world.bridge_manager.load_dialog(transferred_call_key(harness))
+    dialog = harness.world.bridged_calls.load_dialog(transferred_call_key(harness))
     record, transfer_state = dialog.record(), read_transfer_state(dialog.encoded_record)
     (
         transfer_state.moh_reinvite_cseq,
@@ -245,7 +245,7 @@ def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
     )
     answer = phone.final_response()
     harness.send(phone, phone.ack(answer))
-    harness.world.wait(45), NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+    harness.world.wait(45), NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
     (refresh,) = [datagram.message for datagram in harness.world.collect_sent_messages()]
     assert (refresh.method, refresh.body) == ("INVITE", answer.body)
 

@@ -71,7 +71,7 @@ def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
     harness.answer(harness.carrier, status=488)
     harness.world.start_worker()
     harness.advance(3)
-    NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
+    NotifyingSweep(harness.world.bridged_calls).process_due_dialogs()
     harness.advance()
     message, ack = (harness.target.last(method) for method in ("INVITE", "ACK"))
     assert (ack.cseq, b"a=inactive" in ack.body) == (message.cseq, True)

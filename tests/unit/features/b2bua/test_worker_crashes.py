@@ -44,7 +44,7 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
         with pytest.raises(Killed):
             harness.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
     harness.world.start_worker()
-    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
     harness.deliver(harness.world.collect_sent_messages())
@@ -72,9 +72,9 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
         if is_command:
             both = [ClickToDialParty(uri.encode(), b"") for uri in (first.contact, third.aor)]
             create_originated_call(
-                harness.world.bridge_manager.dialog_tracker, *both, {}, (b"one", b"two")
+                harness.world.bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")
             )
-            harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+            harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
                 transferred_call_key(harness)
             )
             harness.advance()
@@ -86,7 +86,7 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
             harness.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
         harness.advance()
     harness.world.start_worker()
-    harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
         transferred_call_key(harness)
     )
     harness.advance(1)

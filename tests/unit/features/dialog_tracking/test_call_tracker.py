@@ -372,7 +372,7 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
     (record,) = records(flow.world.dialog_table)
     for leg in (record.callees[0], replace(record.callees[0], tag=b"other")):
         for to_caller in (False, True):
-            flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
+            flow.world.bridged_calls.in_dialog_sender.send_in_dialog_request(
                 record, leg, to_caller, "INFO", 9, print, HeadersAndBody()
             )
     sides = [flow.phones[name].at for name in ("bob", "alice")]
@@ -381,7 +381,7 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
 
 def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
     (record,), offer = records(flow.world.dialog_table), HeadersAndBody(b"X: 1\r\n", b"v=0\r\n")
-    flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
+    flow.world.bridged_calls.in_dialog_sender.send_in_dialog_request(
         record, record.callees[0], False, "INVITE", 9, print, offer
     )
     flow.describe(flow.world.collect_sent_messages())
@@ -408,7 +408,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_r
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice"])
     if is_requested:
-        flow.world.bridge_manager.in_dialog_sender.probe_dialog(
+        flow.world.bridged_calls.in_dialog_sender.probe_dialog(
             records(flow.world.dialog_table)[0].key, to_caller=True
         )
         flow.describe(flow.world.collect_sent_messages())
@@ -437,7 +437,7 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
     (record,), statuses = records(flow.world.dialog_table), []
     for number, status in ((8, 200), (9, 488)):
         arguments = "INVITE", number, print, HeadersAndBody()
-        flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
+        flow.world.bridged_calls.in_dialog_sender.send_in_dialog_request(
             record, record.callees[0], False, *arguments, on_response=statuses.append
         )
         flow.describe(flow.world.collect_sent_messages())
@@ -459,7 +459,7 @@ def test_local_bye_to_calling_gateway_is_authenticated_with_next_cseq(tmp_path):
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", gateways=trunk)
     invite = kit.request("INVITE", "sip:bob@192.0.2.2", source="192.0.2.50:5060")[-1]
     kit.follow_up(kit.answer(invite, 200)[0], "ACK")
-    kit.world.bridge_manager.end_call(
+    kit.world.bridged_calls.end_call(
         records(kit.world.dialog_table)[0].key, EndReason.MI_TERMINATION
     )
     _, bye = kit.world.collect_sent_messages()
@@ -489,7 +489,7 @@ def test_liveness_check_pings_the_callee_that_answered(tmp_path: Path) -> None:
     ((key, _),) = flow.world.dialog_table.scan(0, 99)[0]
     for steps, pinged in (([], []), (["reply desk 200", "reply bob 487"], ["desk <- OPTIONS"])):
         flow.run(steps)
-        flow.world.bridge_manager.in_dialog_sender.probe_dialog(key)
+        flow.world.bridged_calls.in_dialog_sender.probe_dialog(key)
         assert [
             line.partition(" sip")[0] for line in flow.describe(flow.world.collect_sent_messages())
         ] == pinged

@@ -393,7 +393,7 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
     # the same client nonce each time
     kit.world.worker.features[Gateways].random_float_function = lambda: 0.5
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
-    own, digests, statuses, received = kit.world.bridge_manager.in_dialog_sender, set(), [], []
+    own, digests, statuses, received = kit.world.bridged_calls.in_dialog_sender, set(), [], []
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode_dialog_record(*kit.world.dialog_table.scan(0, 1000)[0][0])
         arguments = "INVITE", number, statuses.append, HeadersAndBody(body=body)
@@ -413,8 +413,8 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
 def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -> None:
     kit.gateway("north", up=False)
     answered_call(kit)
-    bridge_manager, ((key, _),) = kit.world.bridge_manager, kit.world.dialog_table.scan(0, 1000)[0]
-    bridge_manager.end_call(key, EndReason.MI_TERMINATION)
+    bridged_calls, ((key, _),) = kit.world.bridged_calls, kit.world.dialog_table.scan(0, 1000)[0]
+    bridged_calls.end_call(key, EndReason.MI_TERMINATION)
     assert not kit.answer(kit.world.collect_sent_messages()[0], 407, headers=challenge())
 
 
@@ -441,16 +441,16 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     answer.
     """
     answered_call(kit)
-    bridge_manager = kit.world.bridge_manager
+    bridged_calls = kit.world.bridged_calls
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
     leaving_party = CallPartyReference(key, b"", b"callee-5060", True)
     plan = make_server_initiated_transfer(
         leaving_party, b"sip:carol@example.com", b"chance", b"b2b_bridge"
     )
-    assert bridge_manager.load_dialog(key).edit_record(
+    assert bridged_calls.load_dialog(key).edit_record(
         lambda record: not store_transfer_state(record, plan)
     )
-    transfer = bridge_manager.get_or_create_transfer(key)
+    transfer = bridged_calls.get_or_create_transfer(key)
     transfer.request_transferee_offer(lambda sdp, offer: None)
     (first,) = requests(kit.world.collect_sent_messages())
     (second,) = requests(kit.answer(first, 407, headers=challenge()))

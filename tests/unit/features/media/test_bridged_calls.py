@@ -179,9 +179,9 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
 def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     call = Call(proxy := MediaProxy(tmp_path))
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
-    bridge_manager = proxy.world.bridge_manager
-    bridge_manager.in_dialog_sender.run_pending_dialog_actions(
-        create_originated_call(bridge_manager.dialog_tracker, *both, {}, (b"one", b"two")).key
+    bridged_calls = proxy.world.bridged_calls
+    bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+        create_originated_call(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")).key
     )
     proxy.deliver(proxy.world.collect_sent_messages())
     call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)

@@ -200,11 +200,11 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
 def test_pinging_parked_call_keeps_its_slot_and_music(tmp_path):
     """For a parked call the server sends the OPTIONS to itself."""
     proxy, _ = parking_proxy(tmp_path, "/music.wav")
-    caller, bridge_manager = proxy.phone("carrier", "198.51.100.7:5060"), proxy.world.bridge_manager
+    caller, bridged_calls = proxy.phone("carrier", "198.51.100.7:5060"), proxy.world.bridged_calls
     proxy.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
     proxy.send(caller, caller.ack(caller.final_response("")))
     proxy.relay.pop_commands()
     ((key, _),) = proxy.world.dialog_table.scan(0, 10**6)[0]
-    bridge_manager.in_dialog_sender.probe_dialog(key)
+    bridged_calls.in_dialog_sender.probe_dialog(key)
     assert (proxy.wait(1), proxy.relay.pop_commands()) == ([], [])
-    assert bridge_manager.load_dialog(key).profiles() == [(b"parked", b"799@example.com")]
+    assert bridged_calls.load_dialog(key).profiles() == [(b"parked", b"799@example.com")]

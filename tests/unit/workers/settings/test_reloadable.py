@@ -114,6 +114,7 @@ APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] 
         lambda w: w.registrar.rules.replaces_binding_at_max_contacts, True
     ),
     ("routing", "answer_seconds", 25): (lambda w: w.invite_timeout_s, 25.0),
+    ("routing", "forward_503", True): (lambda w: w.forwards_503, True),
     ("routing", "emergency", ("110", "117", "118", "144")): (
         lambda w: w.emergency_call_matcher.numbers, [b"110", b"117", b"118", b"144"]),
 }

@@ -472,7 +472,8 @@ def test_load_is_measured_per_second(context, tmp_path, monkeypatch):
         gauge.tick(tenth / 10)
     assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
     assert (
-        context.tables.rate_limits.arena.u64(rate_limit_admin.pipe_layout.CPU_LOAD_OFFSET) == 10_000
+        context.tables.rate_limits.arena.u64(rate_limit_admin.rate_limit_layout.CPU_LOAD_OFFSET)
+        == 10_000
     )
 
 

@@ -693,7 +693,7 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(context, tmp_path):
             assert [leg.flags & LEG_FLAG_LOST_IN_CRASH for leg in dialog.record().callees] == [
                 LEG_FLAG_LOST_IN_CRASH
             ]
-        bridges = harness.worker.worker_context.features[CallTracker].bridge_manager
+        bridges = harness.worker.worker_context.features[CallTracker].bridged_calls
         assert bridges.resume_transfer_callback.func is resume_transfer, "transfers are resumed too"
 
 

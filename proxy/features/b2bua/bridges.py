@@ -713,8 +713,8 @@ def _on_unbridged_callee_request(dialog: Dialog, request: Message) -> int:
 
 def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeManager:
     """Enable transfers and parking on a worker that tracks dialogs."""
-    bridge_manager = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
+    bridged_calls = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
     if CallTracker in worker.features:
-        worker.features[CallTracker].bridge_manager = bridge_manager
+        worker.features[CallTracker].bridged_calls = bridged_calls
     install_media(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines
-    return bridge_manager
+    return bridged_calls
