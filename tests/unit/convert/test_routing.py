@@ -10,11 +10,12 @@ from tests.support.convert.converted_policy import call, converted_kit
 KAMAILIO = "#!KAMAILIO\nlisten=127.0.0.1:5060\n" + ROUTE
 
 
-def test_register_for_a_pbx_has_its_own_contact_and_to(tmp_path):
-    lines = r"""
+@pytest.mark.parametrize(("start", "end"), [("", ""), ("<", ">")])
+def test_register_for_a_pbx_has_its_own_contact_and_to(tmp_path, start, end):
+    lines = rf"""
         $uac_req(method) = "REGISTER";
         $uac_req(ruri) = "sip:192.0.2.20";
-        $uac_req(turi) = "sip:" + $fU + "@192.0.2.20";
+        $uac_req(turi) = "{start}sip:" + $fU + "@192.0.2.20{end}";
         $uac_req(hdrs) = "Contact: <sip:" + $fU + "@127.0.0.1>\r\nExpires: 60\r\n";
         uac_req_send();"""
     sent = converted_kit(tmp_path, KAMAILIO.format(lines)).request("OPTIONS", "sip:127.0.0.1")[-1]

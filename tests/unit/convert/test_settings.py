@@ -447,6 +447,7 @@ def test_address_and_domain_tables_are_required(tmp_path):
         (modparam("acc.log_extra", "user=$fU"), "no value for [dialog] cdr_variables"),
         (modparam("http_client.connection_timeout", 2), "if a converted statement uses it"),
         ("auto_aliases=yes\nauto_aliases=no", "a later line overrides it"),
+        ("disable_503_translation=yes\ndisable_503_translation=no", "a later line overrides it"),
     ],
 )
 def test_report_does_not_promise_a_setting_that_is_absent(tmp_path, head, text):

@@ -17,6 +17,7 @@ from workers.convert.language.arguments import (
 from workers.convert.language.assignments import emit_lookup_with_outputs
 from workers.convert.language.flow_state import RequestFact
 from workers.convert.language.scope import (
+    ROUTING_PHASE_FAILURE,
     ROUTING_PHASE_REPLY,
     TranslationScope,
 )
@@ -51,6 +52,7 @@ from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR
 
 NO_NEW_TARGET_SINCE_RELAY_FACT: Final = "no assignment has named a new target since the last relay"
+SCRIPT_CHECKS_FOR_NEW_TARGET: Final = "a relay checks at run time that it has a new target"
 _RURI_USER_EXPRESSION: Final = "uri_user(request.uri)"
 
 
@@ -75,6 +77,14 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
     }.get(variable.variable_class, PythonExpression("str(request.uri)", STR_TYPE))
 
 
+def _emit_new_target_mark(scope: TranslationScope) -> None:
+    """In a failure route, Kamailio relays again after any assignment, even of the same value."""
+    is_checked = scope.is_variable_assigned(SCRIPT_CHECKS_FOR_NEW_TARGET)
+    may_be_first = scope.may_have_request_fact(NO_NEW_TARGET_SINCE_RELAY_FACT)
+    if scope.routing_phase == ROUTING_PHASE_FAILURE and is_checked and may_be_first:
+        scope.emit_line("allow_same_target(request)")
+
+
 def _emit_uri_change(scope: TranslationScope, text: str) -> PythonExpression:
     """Emit the statement `text`, which changes the Request-URI."""
     if scope.routing_phase == ROUTING_PHASE_REPLY:
@@ -96,6 +106,7 @@ def _build_uri_assignment(uri: str) -> str:
 
 
 def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
+    _emit_new_target_mark(scope)
     if variable.variable_class == "rU":
         if int_literal_value(code) is not None:
             scope.add_report_note("the original rejects a number for $rU; here it is assigned")
@@ -141,6 +152,7 @@ def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpressio
 
 def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `rewritehostport("10.0.0.1:5060")`, `sethost()` and `setport()`."""
+    _emit_new_target_mark(scope)
     if "host" not in call.name:
         port = as_int(translate_argument(scope, call.arguments[0])).text
         return _emit_uri_change(scope, f"change_port(request, {port})")
@@ -157,6 +169,8 @@ def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.add_report_note(reason)
     may_change_nothing = is_revert and scope.may_have_request_fact(NO_NEW_TARGET_SINCE_RELAY_FACT)
     uri = "request.original_uri" if is_revert else translate_argument_to_str(scope, call).text
+    if not is_revert:
+        _emit_new_target_mark(scope)
     _emit_uri_change(scope, f"request.uri = {uri}")
     scope.add_request_facts(*[NO_NEW_TARGET_SINCE_RELAY_FACT] * may_change_nothing)
     return TRUE_LITERAL
@@ -328,6 +342,7 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
         scope.emit_line(f"set_destination(request, {value})")
     else:
         scope.emit_line(f'request.values["destination"] = {value}')
+    _emit_new_target_mark(scope)
     removed.append(NO_NEW_TARGET_SINCE_RELAY_FACT)
     scope.add_request_facts(
         RequestFact.NEXT_HOP_SET, RequestFact.URI_OR_NEXT_HOP_CHANGED, removed=removed

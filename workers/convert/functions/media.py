@@ -193,6 +193,9 @@ def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpress
         if is_given
         else as_str(translate_variable(scope, "$si"))
     )
+    anchors_media = scope.script.calls_matching(r"rtp(engine|proxy)_(manage|answer|engage)")
+    if "c" in lines and anchors_media and scope.routing_phase == ROUTING_PHASE_REPLY:
+        scope.add_report_note("in an anchored call, this overwrites the media relay's address")
     if lines:
         warn_if_change_affects_all_branches(scope, "body")
         scope.emit_line(

@@ -377,7 +377,7 @@ def _convert_from_or_to_header_assignment(
     header = "from" if variable.variable_class[0] == "f" else "to"
     if part in ("user", "host"):
         part, value = "uri", f"with_uri_part(request.{header}_uri, {part}={value})"
-    elif part == "uri" and str_literal_value(as_str(code)) is None:
+    elif part == "uri" and not str_literal_value(as_str(code)):
         value += " or None"
     _emit_from_to_change(scope, header, [f"{part}={value}"], TRUE_LITERAL)
 

@@ -10,6 +10,7 @@ from proxy.features.uac.policy_requests import CALL_CONTROL_METHODS
 from workers.convert.functions.access import report_ignored_auth_failure
 from workers.convert.functions.destinations import (
     NO_NEW_TARGET_SINCE_RELAY_FACT,
+    SCRIPT_CHECKS_FOR_NEW_TARGET,
     emit_relay_option,
 )
 from workers.convert.functions.dialogs import emit_cdr_fields
@@ -178,6 +179,8 @@ def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) 
         may_repeat = scope.is_kamailio and scope.may_have_request_fact(
             NO_NEW_TARGET_SINCE_RELAY_FACT
         )
+        if may_repeat:
+            set_script_wide_flag(scope, SCRIPT_CHECKS_FOR_NEW_TARGET)
         return f"await relay_with_routes(request{option}{', needs_new_target=True' * may_repeat})"
     if has_routes:
         return f"await relay_with_routes(request{option})"
@@ -432,6 +435,8 @@ def _convert_current_route_type_check(scope: TranslationScope, call: Call) -> Py
 
 
 def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
+    if scope.routing_phase == ROUTING_PHASE_REPLY and scope.script.calls("forward"):
+        scope.add_report_note("this is always true, because forward() now has a transaction too")
     scope.skip_statement("a request that matches a transaction never reaches the policy")
     return FALSE_LITERAL if scope.routing_phase == ROUTING_PHASE_REQUEST else TRUE_LITERAL
 
@@ -599,8 +604,8 @@ _UAC_REQ_FIELDS: Final = {
     "ruri": "{}",
     "hdrs": "headers=header_pairs({})",
     "body": "body={}",
-    "furi": "from_uri={}",
-    "turi": "to_uri={} or None",
+    "furi": 'from_uri=name_addr({}, "uri", bare=True)',
+    "turi": 'to_uri=name_addr({}, "uri", bare=True)',
     "ouri": "next_hop={}",  # so a request for a local user passes the policy, as in Kamailio
 }
 CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {

@@ -197,6 +197,8 @@ def read_script_variable(
     )
     if field and variable.subscript in ("", "0"):
         return PythonExpression(f'gateway_field(request, "{field}")', OPTIONAL_STR_TYPE)
+    if field and setting:
+        return scope.report_unsupported(text, f"only the first value of {setting} is available")
     scope.get_variable_usage(name).reading_routes.add(scope.current_function.name)
     initial = NONE_LITERAL
     if variable.variable_class in ("var", "vz") and scope.is_kamailio:

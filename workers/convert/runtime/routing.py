@@ -244,6 +244,16 @@ def ignores_maddr(request: sipherd.Request, uri: sipherd.Uri) -> bool:
     return IS_KAMAILIO and "maddr" in uri.params and not (request.in_dialog or request.has_route)
 
 
+def is_remote_target(request: sipherd.Request, next_hop: str) -> bool:
+    """Return True if `next_hop` only repeats the host, port and transport of the Request-URI."""
+    uris = sipherd.Uri(next_hop), request.uri
+    hops = {
+        (uri.scheme, uri.host, port_of(uri), uri.params.get("transport", "udp").lower())
+        for uri in uris
+    }
+    return len(hops) == 1 and not request.has_route and not any("maddr" in u.params for u in uris)
+
+
 def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = None) -> Any:
     """Implement `t_relay()`, whose address argument `next_hop` applies to all branches. If the
     destination is a gateway, the request is only sent once the returned object is awaited.
@@ -267,6 +277,8 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
         resource = values.get("resource", "") if values.get("destination") else ""
         return request.relay_to(destination, resource=resource, **options)
     next_hop = next_hop or getattr(destination, "uri", destination) or None
+    if next_hop and request.in_dialog and is_remote_target(request, str(next_hop)):
+        next_hop = None  # the core knows that party's address behind NAT
     if not next_hop and ignores_maddr(request, request.uri):
         next_hop = str(remove_uri_param(request.uri, "maddr"))
     return request.relay(next_hop=next_hop, socket=socket, **options)
@@ -293,6 +305,11 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
             targets.append(changed)
     values["drop_branch"], values["branch_count"] = not targets, first_index
     return targets
+
+
+def allow_same_target(request: sipherd.Request) -> None:
+    """Let this failure_route relay again, even to the target that has just failed."""
+    request.values["last_target"] = None, None
 
 
 def can_relay_again(request: sipherd.Request, needs_new_target: bool) -> bool:

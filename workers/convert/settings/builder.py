@@ -205,7 +205,7 @@ class SettingsBuilder:
             self.report_setting_has_no_effect(f"matters only to scripts with {words}")
         elif mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
             self.report_setting_has_no_effect("no route sets this flag")
-        elif mode == "missing" and {value, self.script_setting_values.get(name)} == {"0", "1"}:
+        elif mode in ("missing", "set") and self._is_switched_later(name, value):
             self.report_setting_has_no_effect("a later line overrides it")
         elif mode == "missing":
             self.report_setting_needs_review(f"{name}: {text}", row.severity)
@@ -239,6 +239,10 @@ class SettingsBuilder:
             if setting == [section, key]:
                 self.current_script_setting = line
                 self.report_setting_has_no_effect(reason)
+
+    def _is_switched_later(self, name: str, value: str) -> bool:
+        values = value, self.script_setting_values.get(name, "")
+        return set(map(normalize_bool_or_hex_setting, values)) == {"0", "1"}
 
     def _is_flag_set(self, flag: str) -> bool:
         if not self.script.is_complete or self.script.assignments("mf", "mF"):
