@@ -53,11 +53,15 @@ def translate_routes(
     with them finds one that is relayed differently, or the one without them loses an action.
     """
     translate = partial(_translate_until_stable, blocks, lines, script)
-    chosen = translate(constants | {SCRIPT_PROPERTY_ROUTES_ACKS: ""})
+    with_acks = constants | {SCRIPT_PROPERTY_ROUTES_ACKS: ""}
+    chosen = translate(with_acks)
     if SCRIPT_HANDLES_ACKS_DIFFERENTLY not in chosen.variable_usage:
-        without_acks = translate(constants)
-        if SCRIPT_HANDLES_ACKS_DIFFERENTLY not in without_acks.variable_usage:
-            chosen = without_acks
+        # Continue from that result, so that only the routes which ACKs reach are translated again.
+        del chosen.constants[SCRIPT_PROPERTY_ROUTES_ACKS]
+        chosen.pass_number = _INITIAL_PASSES_WITHOUT_REUSE
+        chosen = translate(constants, chosen)
+        if SCRIPT_HANDLES_ACKS_DIFFERENTLY in chosen.variable_usage:
+            chosen = translate(with_acks)
     return chosen, chosen.report
 
 
@@ -66,13 +70,15 @@ def _translate_until_stable(
     lines: list[SourceLine],
     script: ScriptIndex,
     constants: dict[str, str],
-) -> RouteTranslator:
-    """Translate all routes until a pass changes nothing, and return that pass."""
+    last: TranslationPass | None = None,
+) -> TranslationPass:
+    """Translate all routes until a pass changes nothing, and return that pass. `last` is an earlier
+    pass to continue from.
+    """
     by_name = {(block.route_type, block.name): block for block in reversed(blocks)}
     plain = [(name, block) for (kind, name), block in by_name.items() if kind == "route" and name]
     by_name |= {(kind, name): block for kind in SUBROUTE_TYPES.values() for name, block in plain}
     locations = [line.location for line in lines]
-    last: TranslationPass | None = None
     for _ in range(_MAX_PASSES):
         now = TranslationPass(by_name, script, locations, ReportCollector(lines), last)
         if last is None:

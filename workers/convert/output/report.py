@@ -149,8 +149,8 @@ def _format_known_differences(lines: list[SourceLine]) -> list[str]:
         rows = {
             row
             for pattern in names.split()
-            for name in fnmatch.filter(rows_by_name, pattern)
-            for row in rows_by_name[name]
+            for name in (fnmatch.filter(rows_by_name, pattern) if "*" in pattern else [pattern])
+            for row in rows_by_name.get(name, ())
         }
         if rows:
             locations = [lines[row].location for row in sorted(rows)]
