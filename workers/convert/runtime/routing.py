@@ -33,8 +33,12 @@ def find_contacts(
 ) -> list[sipherd.Target]:
     """Return a user's registered contacts. If AoRs have no domain, the URI's host is ignored."""
     try:
-        contacts = request.lookup(uri, any_method=any_method)
         aor = request.uri if uri is None else sipherd.Uri(str(uri))
+        if aor.scheme == "tel" and not IS_DOMAIN_IN_AOR:
+            uri = aor = sipherd.Uri(f"sip:{aor.user.partition(';')[0]}@{request.socket}")
+        elif IS_KAMAILIO and ";" in aor.user and aor.params.get("user") == "phone":
+            uri = aor = aor.replace(user=aor.user.partition(";")[0])
+        contacts = request.lookup(uri, any_method=any_method)
         if not (contacts or IS_DOMAIN_IN_AOR or request.is_local_domain(aor.host)):
             aor = sipherd.Uri(f"sip:{aor.user}@{request.socket}")
             contacts = request.lookup(aor, any_method=any_method)
