@@ -285,7 +285,7 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     if call.name == "allow_trusted":
         code = "await request.check_trusted()"
         if script_reaction_to_result(scope, call, True) is ScriptReaction.REJECTS:
-            note = "this deny list lets every source pass while the query of `trusted` fails"
+            note = "if this is a deny list, every source passes while the query of `trusted` fails"
             scope.add_report_note(note, SEVERITY_SECURITY)
     for at, wildcard, column in (2, "0", "port"), (3, "any", "transport"):
         if "source" not in call.name and argument_text(scope, call, at).lower() == wildcard:

@@ -47,6 +47,7 @@ from workers.convert.script.variable_syntax import ParsedVariable, parse_variabl
 
 MSG_APPLY_CHANGES_USED_MARKER: Final = "calls of msg_apply_changes()"
 _CONTACT_HEADER_EXPR: Final = 'MESSAGE.headers.get("Contact", "")'
+_LAST_CONTACT_EXPR: Final = f"last_contact({_CONTACT_HEADER_EXPR})"
 _CONTACT_PARAMS_EXPR: Final = f'name_addr({_CONTACT_HEADER_EXPR}, "params") or ""'
 _PPI_HEADER_EXPR: Final = 'MESSAGE.headers.get("P-Preferred-Identity", "")'
 _SCHEME_TRANSPORT_EXPR: Final = '"tls" if request.original_uri.scheme == "sips" else "udp"'
@@ -76,11 +77,13 @@ len(encode(MESSAGE.text)) | {INT_TYPE} | ml msg:len msg(len)
 MESSAGE.headers.get("User-Agent") | {OPTIONAL_STR_TYPE} | ua
 MESSAGE.headers.get("Contact") | {OPTIONAL_STR_TYPE} | ct
 MESSAGE.headers.get("Content-Type") | {OPTIONAL_STR_TYPE} | cT
-name_addr({_CONTACT_HEADER_EXPR}, "uri") | {OPTIONAL_STR_TYPE} | ct.fields(uri) sel(contact.uri)
-uri_part(name_addr({_CONTACT_HEADER_EXPR}, "uri") or "", "host") | {OPTIONAL_STR_TYPE} | \
+name_addr({_CONTACT_HEADER_EXPR}, "uri") | {OPTIONAL_STR_TYPE} | ct.fields(uri)
+name_addr({_LAST_CONTACT_EXPR}, "uri") | {OPTIONAL_STR_TYPE} | sel(contact.uri)
+uri_part(name_addr({_LAST_CONTACT_EXPR}, "uri") or "", "host") | {OPTIONAL_STR_TYPE} | \
 sel(contact.uri.host)
-param_value({_CONTACT_PARAMS_EXPR}, "expires") | {OPTIONAL_STR_TYPE} | sel(contact.expires) \
-ct.fields(expires)
+param_value({_CONTACT_PARAMS_EXPR}, "expires") | {OPTIONAL_STR_TYPE} | ct.fields(expires)
+param_value(name_addr({_LAST_CONTACT_EXPR}, "params") or "", "expires") | {OPTIONAL_STR_TYPE} | \
+sel(contact.expires)
 name_addr({_CONTACT_HEADER_EXPR}, "name") or None | {OPTIONAL_STR_TYPE} | ct.fields(name)
 name_addr({_CONTACT_HEADER_EXPR}, "params") or None | {OPTIONAL_STR_TYPE} | ct.fields(params)
 param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL_STR_TYPE} | sel(via[1].branch)

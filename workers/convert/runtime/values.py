@@ -431,7 +431,7 @@ def uri_part(uri: str, name: str) -> str | None:
     """
     sip = (
         r"(?P<scheme>sips?):(?:(?P<user>[^:@]+)(?::(?P<passwd>[^@]*))?@)?"
-        r"(?P<host>\[[0-9a-f:.]+\]|[\w.-]+)(?::(?P<port>[0-9]*))?"
+        r"(?P<host>\[[0-9a-f:.]+\]|[\w.+-]+)(?::(?P<port>[0-9]*))?"
         r"(?:;(?P<params>[^?]*))?(?:\?(?P<headers>.*))?"
     )
     match = (
@@ -455,6 +455,12 @@ def uri_param(uri: str, name: str, default: str | None = None) -> str | None:
     """
     params = uri_part(uri, "params")
     return None if params is None else param_value(params + ";", name, default=default)
+
+
+def last_contact(header: str) -> str:
+    """Return the last value in a Contact header line, which Kamailio's `$sel(contact)` reads."""
+    values: list[str] = re.findall(r'(?:"(?:\\.|[^"\\])*"?|<[^>]*>?|[^,"<])+', header)
+    return values[-1].strip() if values else ""
 
 
 def name_addr(text: str, part: str, bare: bool = False) -> str | None:
