@@ -74,5 +74,6 @@ def test_large_request_falls_back_to_udp_without_tcp(server):
             assert packet.get("Via").startswith("SIP/2.0/UDP")
             carrier.respond(packet, 486, "Busy Here")
             assert caller.expect(486, "INVITE")
+            carrier.expect(method="ACK")
             carrier.discard_received()
             caller.discard_received()

@@ -93,7 +93,9 @@ def test_tcp_requests_get_responses_despite_killed_workers(server, ports):
                 break
             caller.register(call_id=f"killed-{number}")
             caller.send(caller.build_invite("callee"))
-            packet = callee.expect(method="INVITE")
+            # The ACK for the previous 486 may come late, or be lost with its worker.
+            packet = callee.receive_matching(lambda each: each.method == "INVITE")
+            assert packet is not None
             assert receives_486(caller, callee, packet)
             callee.discard_received()
             caller.discard_received()
