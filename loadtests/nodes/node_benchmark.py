@@ -175,7 +175,7 @@ class NodeBenchmark(WorkerBenchmark):
         return path
 
     def set_up_before_first_call(self) -> None:
-        """Let the worker load the data that it reads from the database at startup. If the benchmark
+        """Run the worker until it has loaded its start-up data from the database. If the benchmark
         calls subscribers, also register their phones.
         """
         for _ in range(10):  # the lists are queried, published and applied in steps

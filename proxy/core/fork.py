@@ -526,7 +526,7 @@ class Fork(ResponseContext):
         self._report_branch_ended(branch, message)
 
     def _report_branch_ended(self, branch: Branch, message: Message | None) -> None:
-        """Tell dialog tracking that one INVITE branch has ended while others go on, for BLF."""
+        """Tell dialog tracking that an INVITE branch has ended before the others. BLF uses this."""
         if self.dialog_observer is not None and self.is_invite and not self.final_status:
             self.dialog_observer.on_branch_ended(self, branch, message)
 

@@ -465,7 +465,7 @@ class TopologyFilter:
         """Build the request for one branch as `ForwardingState.build_branch_request` does, with the
         topology hidden.
 
-        This is called for a request that has `forwarding.topology_hiding` set.
+        This is called for a request that has `forwarding.topology_hiding_state` set.
         """
         raise NotImplementedError("only a topology filter sets topology_hiding_state")
 

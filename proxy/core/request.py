@@ -493,11 +493,8 @@ class ServerRequest(PolicyRunner):
         If all earlier branches have ended, their 3xx responses are replaced by 503, so that the
         caller is not redirected should the new attempt fail.
         """
-        fork, forwarding, observer = (
-            self.fork,
-            self.forwarding,
-            self.worker.features.dialog_observer,
-        )
+        fork, forwarding = self.fork, self.forwarding
+        observer = self.worker.features.dialog_observer
         assert fork is not None
         self._end_policy_wait()
         if not fork.open_branch_count:  # otherwise this relay joins the running one

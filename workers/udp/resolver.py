@@ -148,7 +148,7 @@ class DnsResolver:
         self._cares_channel: Any = None
         self._cares_channel_opened_at = 0.0
         self._is_closed = False
-        self._watched_fds: dict[int, tuple[bool, bool]] = {}
+        self._watched_fds: set[int] = set()
         self.active_lookups: dict[NextHop, _ActiveLookup] = {}
         self.waiting_lookups_by_dns_query: dict[DnsQuery, list[tuple[_ActiveLookup, int]]] = {}
         self._undelivered_results: deque[tuple[DnsQuery, Any, int | None]] = deque()
@@ -364,8 +364,10 @@ class DnsResolver:
 
     def _on_socket_state_change(self, fd: int, readable: bool, writable: bool) -> None:
         if readable or writable:
-            self._watched_fds[fd] = (bool(readable), bool(writable))
-        elif self._watched_fds.pop(fd, None) is None:
+            self._watched_fds.add(fd)
+        elif fd in self._watched_fds:
+            self._watched_fds.remove(fd)
+        else:
             return
         if self._socket_watch_callback is not None:
             self._socket_watch_callback(fd, bool(readable), bool(writable))

@@ -35,8 +35,6 @@ from proxy.shm.named_values import NameValuePairs
 from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 
-# these create a dialog, so later CSeq numbers follow
-
 
 def is_challenged(gateway: Gateway, branch: Branch) -> bool:
     """Return True if a branch ended with a challenge and its gateway has credentials."""

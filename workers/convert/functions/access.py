@@ -233,8 +233,8 @@ def _convert_local_domain_check(scope: TranslationScope, call: Call) -> PythonEx
             f"request.is_local_domain({translate_argument_to_str(scope, call).text})", BOOL_TYPE
         )
     text = argument_text(scope, call)
-    is_written_as_call = any(each.node is call for each in scope.script.calls("is_myself"))
-    if is_written_as_call and not scope.is_kamailio:  # unlike `uri == myself`, it takes only a host
+    # Unlike `uri == myself`, which also ends up here, OpenSIPS' function takes only a host.
+    if not scope.is_kamailio and any(each.node is call for each in scope.script.calls("is_myself")):
         if text in ("$ru", "$fu", "$tu", "$du", "$ou"):
             scope.add_report_note("as in OpenSIPS, this is false for a URI", SEVERITY_MINOR)
         host = translate_argument_to_str(scope, call).text

@@ -85,7 +85,7 @@ SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT = "the script ends calls at their timeout"
 SCRIPT_PROPERTY_EXTRA_CDR_FIELDS = "the extra CDR fields, as name=variable"
 SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE = "the script looks at the Route of new requests"
 SCRIPT_PROPERTY_ROUTES_ACKS = "the policy gets the ACKs, and the flow analysis includes them"
-# A key in `TranslationScope.variable_usage`, which each pass computes anew.
+# A key in `TranslationScope.variable_usage`, which each pass recomputes.
 SCRIPT_HANDLES_ACKS_DIFFERENTLY = "the script may do more with an ACK than the core does by default"
 
 

@@ -199,13 +199,14 @@ class SettingsBuilder:
             name, normalize_bool_or_hex_setting(value.rpartition("]")[2])
         )
         text, mode = row.sipherd_equivalent, row.conversion_mode
+        is_switched_later = {value, self.script_setting_values.get(name)} == {"0", "1"}
         if mode == "nothing":
             self.report_setting_has_no_effect(text)
         elif words := self._unmet_precondition(name):
             self.report_setting_has_no_effect(f"matters only to scripts with {words}")
         elif mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
             self.report_setting_has_no_effect("no route sets this flag")
-        elif mode in ("missing", "set") and self._is_switched_later(name, value):
+        elif mode in ("missing", "set") and is_switched_later:
             self.report_setting_has_no_effect("a later line overrides it")
         elif mode == "missing":
             self.report_setting_needs_review(f"{name}: {text}", row.severity)
@@ -239,10 +240,6 @@ class SettingsBuilder:
             if setting == [section, key]:
                 self.current_script_setting = line
                 self.report_setting_has_no_effect(reason)
-
-    def _is_switched_later(self, name: str, value: str) -> bool:
-        values = value, self.script_setting_values.get(name, "")
-        return set(map(normalize_bool_or_hex_setting, values)) == {"0", "1"}
 
     def _is_flag_set(self, flag: str) -> bool:
         if not self.script.is_complete or self.script.assignments("mf", "mF"):
