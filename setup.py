@@ -33,7 +33,7 @@ from setuptools.command.build_py import build_py
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from setup_support.source_analysis import Project
 from setup_support.static_binding import bind_statically, find_static_bindings
-from workers.system.version import NEXT_RELEASE_VERSION, git_clone_version
+from workers.system.version import NEXT_RELEASE_VERSION, version_of_git_checkout
 
 PACKAGES = ("proxy", "sipherd", "workers")
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
@@ -531,7 +531,7 @@ def version():
     """Return the version from git or, in a source distribution, from PKG-INFO."""
     about = Path("PKG-INFO")
     packed = re.findall(r"(?m)^Version: (.*)", about.read_text()) if about.exists() else []
-    return git_clone_version(Path()) or next(iter(packed), f"{NEXT_RELEASE_VERSION}.dev0")
+    return version_of_git_checkout(Path()) or next(iter(packed), f"{NEXT_RELEASE_VERSION}.dev0")
 
 
 class BuildPy(build_py):

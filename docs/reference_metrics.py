@@ -74,7 +74,7 @@ def _collect() -> Iterator[Metric]:
         NodeStatistics=MagicMock(),
         current_health=MagicMock(),
         format_proc_net_address=str,
-        get_health_sources=MagicMock(),
+        collect_health_check_inputs=MagicMock(),
         orjson=MagicMock(loads=lambda _: row),
         read_private_memory_stats=lambda _: row,
         unique_gateway_entries=lambda _: [gateway],

@@ -14,7 +14,7 @@ from annotated_types import Ge, Le, MaxLen, MinLen
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from workers.convert.tables.differences import load_differences
+from workers.convert.tables.differences import load_behaviour_differences
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.settings import CONVERSION_RULE_BY_SETTING
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
@@ -263,7 +263,7 @@ def render_equivalents() -> str:
 def render_differences() -> str:
     """Render the known differences of converted policies, with one table per topic."""
     lines = []
-    for title, differences in load_differences().items():
+    for title, differences in load_behaviour_differences().items():
         lines += [
             f"## {title}",
             "",

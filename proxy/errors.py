@@ -75,7 +75,7 @@ class CorruptRecord(ShmError):
     """A stored record has a payload that cannot be decoded."""
 
 
-class RecordVersionsExhausted(SipherdError):
+class VersionClockOverflowError(SipherdError):
     """The clock that assigns versions to replicated records has reached its maximum value. The
     cause is a badly wrong system clock here or on a peer.
     """
@@ -87,7 +87,7 @@ class BadClusterFrame(SipherdError):
     """
 
 
-class RecordVersionForDeltaMissing(SipherdError):
+class MissingDeltaBaseError(SipherdError):
     """A peer sent only the changes to a record, but this node lacks the version that they apply
     to.
     """

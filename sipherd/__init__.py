@@ -32,13 +32,13 @@ from proxy.api.public.decorators import (
     password_source,
 )
 from proxy.api.public.headers import Headers
+from proxy.api.public.message_snapshot import Snapshot
 from proxy.api.public.records import Dialog, Event, SqlResult, Table, Translation
 from proxy.api.public.reply import RelayResult, Reply, Response
 from proxy.api.public.request import Request
 from proxy.api.public.saved_changes import SavedChanges
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
-from proxy.api.public.snapshot import Snapshot
 from proxy.api.public.values import Address, Branch, Gateway, Target, Uri, User
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.outcome_log import OutcomeLog
 from workers.system.descriptors import raise_open_file_limit
-from workers.system.pure_python import SourceOnlyFinder
+from workers.system.pure_python import PurePythonImportFinder
 
 pytest.register_assert_rewrite("tests.support")  # detailed assertion messages there too
 
@@ -45,7 +45,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
     # This must precede option parsing: the conftest.py next to a named test imports modules.
     if "--pure" in pluginmanager.getplugin("pytestconfig").invocation_params.args:
-        sys.meta_path.insert(0, SourceOnlyFinder())
+        sys.meta_path.insert(0, PurePythonImportFinder())
 
 
 def pytest_configure(config: pytest.Config) -> None:

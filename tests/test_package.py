@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from workers.settings.routing import default_policy_path
-from workers.system.version import NEXT_RELEASE_VERSION, git_clone_version
+from workers.system.version import NEXT_RELEASE_VERSION, version_of_git_checkout
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -187,18 +187,18 @@ def test_each_commit_has_its_own_version(tmp_path, monkeypatch):
         head = subprocess.run([*git, "rev-parse", "HEAD"], check=True, capture_output=True)
         return head.stdout.decode()[:8]
 
-    assert git_clone_version(tmp_path) == ""
+    assert version_of_git_checkout(tmp_path) == ""
     subprocess.run([*git, "init", "-q"], check=True)
     for _ in "12":
         commit_id = commit()
-        assert git_clone_version(tmp_path) == f"{NEXT_RELEASE_VERSION}.dev0+g{commit_id}", (
+        assert version_of_git_checkout(tmp_path) == f"{NEXT_RELEASE_VERSION}.dev0+g{commit_id}", (
             "the clone does not contain the last release"
         )
     monkeypatch.setattr("workers.system.version.LAST_RELEASE_COMMIT", commit_id)
     _, commit_id = commit(), commit()
-    assert git_clone_version(tmp_path) == f"{NEXT_RELEASE_VERSION}.dev2+g{commit_id}"
+    assert version_of_git_checkout(tmp_path) == f"{NEXT_RELEASE_VERSION}.dev2+g{commit_id}"
     monkeypatch.setenv("PATH", "")
-    assert git_clone_version(tmp_path) == "", "without git"
+    assert version_of_git_checkout(tmp_path) == "", "without git"
 
 
 def test_source_tree_uses_editable_default_policy():

@@ -9,7 +9,7 @@ MAX_CARRIERS = 3  # per call
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def on_invite(request: sipherd.Request) -> None:
     """Send a customer's call to the cheapest carrier that accepts it."""
     if request.gateway or not request.is_for_us:
         request.reply(403, "Relay Forbidden")

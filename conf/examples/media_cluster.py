@@ -9,7 +9,7 @@ CONFERENCE_ROOM_PREFIX = "room-"
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def on_invite(request: sipherd.Request) -> None:
     """Send a call to a media server."""
     if request.is_for_us:
         user = request.uri.user

@@ -146,7 +146,7 @@ async def ring_phones(request: sipherd.Request, phones: list[sipherd.Target]) ->
 
 
 @sipherd.on_in_dialog()
-async def check_in_dialog(request: sipherd.Request) -> None:
+async def on_in_dialog_request(request: sipherd.Request) -> None:
     """Validate an in-dialog request. The server then relays it, or carries out a REFER."""
     if request.dialog is not None and request.validate_dialog() == sipherd.Validity.BAD_CSEQ:
         request.reply(403, "Out of order")
@@ -155,7 +155,7 @@ async def check_in_dialog(request: sipherd.Request) -> None:
 
 
 @sipherd.on_reply
-def remove_identity(request: sipherd.Request, reply: sipherd.Reply) -> None:
+def strip_asserted_identity(request: sipherd.Request, reply: sipherd.Reply) -> None:
     """Remove identity headers from responses, unless they come from the gateway."""
     if reply.source is None or reply.source.host != GATEWAY.partition(":")[0]:
         for name in IDENTITY_HEADERS:

@@ -42,7 +42,7 @@ async def register(request: sipherd.Request) -> None:
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def on_invite(request: sipherd.Request) -> None:
     """Identify the account that pays for a call, and then route the call."""
     if not request.is_for_us:
         request.reply(403, "Relay Forbidden")

@@ -30,11 +30,11 @@ RESPONSE_TIMEOUT = 6.0  # seconds to wait for a gateway's first response
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def on_invite(request: sipherd.Request) -> None:
     """Accept a call from a trunk, up to the trunk's limit."""
     trunk = request.check_source_address(TRUNK_GROUP)
     if trunk is None:
-        request.reply(403, "Not from trunk" if is_gateway(request) else "Forbidden")
+        request.reply(403, "Not from trunk" if is_from_gateway(request) else "Forbidden")
         return
     if not request.uri.user:
         request.reply(484, "Address Incomplete")
@@ -53,12 +53,12 @@ async def call(request: sipherd.Request) -> None:
 @sipherd.on_in_dialog()
 async def check_sender(request: sipherd.Request) -> None:
     """Accept in-dialog requests only from trunks and gateways."""
-    if request.check_source_address(TRUNK_GROUP) is None and not is_gateway(request):
+    if request.check_source_address(TRUNK_GROUP) is None and not is_from_gateway(request):
         request.reply(403, "Forbidden")
 
 
 @sipherd.on_reply
-def note_ringing(request: sipherd.Request, reply: sipherd.Reply) -> None:
+def mark_call_as_ringing(request: sipherd.Request, reply: sipherd.Reply) -> None:
     """Record that the call has rung, which prevents failover to the next gateway."""
     if 180 <= reply.status <= 189:
         request.values["rang"] = True
@@ -74,6 +74,6 @@ async def relay_to_gateways(request: sipherd.Request) -> None:
     request.reply(500, "All gateways are down")
 
 
-def is_gateway(request: sipherd.Request) -> bool:
+def is_from_gateway(request: sipherd.Request) -> bool:
     """Return True if the request comes from one of the gateways."""
     return request.check_source_address(GATEWAY_GROUP) is not None

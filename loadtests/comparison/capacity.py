@@ -19,7 +19,7 @@ from loadtests.comparison.deployment import BenchmarkHelperServices, Deployment,
 from loadtests.comparison.rounds import WARMUP_S, count_failures, require_success
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.setups.settings import SUBSCRIBER_NUMBER_PREFIX
-from proxy.shm.history import EventKind, History, HistoryEvent
+from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
@@ -104,7 +104,7 @@ def measure_latency(
     }
 
 
-def start_with_full_tables(phones: int, directory: Path, cleanup: ExitStack) -> Deployment:
+def start_server_filled_to_capacity(phones: int, directory: Path, cleanup: ExitStack) -> Deployment:
     """Start sipherd in the provider set-up with least-cost routing, and fill its tables.
 
     It gets one routing prefix per phone, one established call per two phones, and a full history.
@@ -127,7 +127,7 @@ def _write_full_call_history_file(path: Path, phones: int) -> None:
     to fill it.
     """
     path.parent.mkdir()
-    history = History.create(str(path), HISTORY_BYTES_PER_PHONE * phones)
+    history = CallAndRegistrationHistory.create(str(path), HISTORY_BYTES_PER_PHONE * phones)
     ring, now_ms = history.ring_buffer, time.time_ns() // 1_000_000
     first_position = 0
     for number in count():

@@ -19,7 +19,7 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.subscribers import PASSWORD, run_subscriber_database
 from loadtests.machine import processes
 from loadtests.machine.certificates import generate_certificate
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.opensips import OpenSips
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.rtpengine import Rtpengine
@@ -58,7 +58,7 @@ class BenchmarkHelperServices:
     """
 
     def __init__(self, case: BenchmarkCase, directory: Path, cleanup: ExitStack) -> None:
-        self.load_generator_port = free_port(2)
+        self.load_generator_port = find_free_port(2)
         self.gateway_address = f"127.0.0.2:{self.load_generator_port + 1}"
         self.media_relay_address = self.database = self.web_service = self.auth_settings = ""
         if case.server_setup_variant in ("media", "nat"):
@@ -89,7 +89,7 @@ class BenchmarkHelperServices:
         self.database = f"mysql://load:{PASSWORD}@127.0.0.1:{server.port}/routing"
 
     def _start_web_service(self, cleanup: ExitStack) -> None:
-        port = free_port()
+        port = find_free_port()
         program = Path(__file__).with_name("web_service.py")
         process = subprocess.Popen([sys.executable, "-I", program, str(port), self.gateway_address])
         cleanup.callback(process.wait)
@@ -193,7 +193,7 @@ class Deployment:
         if not self.benchmark_case.uses_tcp_or_tls:
             return 0
         generate_certificate(self.directory)
-        return free_port(2)
+        return find_free_port(2)
 
     def _write_debian_kamailio_config(self) -> Path:
         """Write Debian's kamailio.cfg with the changes that every installation needs."""
@@ -292,7 +292,7 @@ class SipherdDeployment(Deployment):
             _insert_rows(directory, "address (grp, ip, mask, context_info)", accounts)
         elif case.server_setup == "provider":
             statements = {"hiding": "request.hide_topology()", "media": "request.anchor_media()"}
-            policy = settings.provider_policy(
+            policy = settings.example_provider_policy_source(
                 statements.get(case.server_setup_variant, ""), case.server_setup_variant == "lcr"
             )
             self._insert_provider_rows(directory)

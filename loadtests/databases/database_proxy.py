@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 
 _COM_QUERY = 3  # _COM_QUERY, the first byte of a statement
 _MYSQL_HEADER_BYTES = 4  # packet header: length and sequence number
@@ -46,7 +46,7 @@ class DatabaseProxy:
     injected_errors: list[InjectedSqlError] = field(default_factory=list)
     # text substitutions in statements
     statement_substitutions: dict[bytes, bytes] = field(default_factory=dict)
-    port: int = field(default_factory=free_port)
+    port: int = field(default_factory=find_free_port)
     is_link_down: bool = False
     # the latest statements
     recent_statements: deque[str] = field(default_factory=lambda: deque(maxlen=100))
@@ -91,7 +91,7 @@ class DatabaseProxy:
             asyncio.create_task(
                 self.forward_queries(client, server_writer, client_writer, last_used_at)
             ),
-            asyncio.create_task(self.forward_results(server, client_writer, last_used_at)),
+            asyncio.create_task(self.copy_server_to_client(server, client_writer, last_used_at)),
             asyncio.create_task(self._wait_for_idle_timeout(last_used_at)),
         ]
         try:
@@ -127,7 +127,7 @@ class DatabaseProxy:
             server_writer.write(_build_mysql_packet(sequence, payload))
             await server_writer.drain()
 
-    async def forward_results(
+    async def copy_server_to_client(
         self,
         server: asyncio.StreamReader,
         client_writer: asyncio.StreamWriter,
@@ -199,7 +199,7 @@ class RawTcpProxy(DatabaseProxy):
     ) -> None:
         await self.copy_until_eof(client, server_writer, last_used_at)
 
-    async def forward_results(
+    async def copy_server_to_client(
         self,
         server: asyncio.StreamReader,
         client_writer: asyncio.StreamWriter,

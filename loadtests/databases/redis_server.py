@@ -13,7 +13,7 @@ from urllib.parse import quote
 from loadtests.databases.database_proxy import RawTcpProxy
 from loadtests.databases.server_process import DatabaseServerProcess
 from loadtests.databases.sql_server import PASSWORD
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from workers.storage.documents import decode_location_document
@@ -29,7 +29,7 @@ class RedisServer(DatabaseServerProcess):
 
     def __init__(self, directory: Path, *options: str) -> None:
         self.directory = directory
-        self.port = free_port()
+        self.port = find_free_port()
         self.options = options
         self.cluster_members = [self]
         directory.mkdir(exist_ok=True)

@@ -9,7 +9,7 @@ from typing import IO
 from urllib.parse import quote
 
 from loadtests.databases.server_process import DatabaseServerProcess
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from workers.storage.setup import create_tables
 
 USER = "sipherd"
@@ -25,7 +25,7 @@ class SqlServer(DatabaseServerProcess):
 
     def __init__(self, directory: Path, *options: str) -> None:
         self.directory = directory
-        self.port = free_port()
+        self.port = find_free_port()
         # the port that sipherd connects to, possibly a proxy's
         self.port_used_by_sipherd = self.port
         self.command_line_options = options

@@ -88,7 +88,7 @@ class LossyNodeLinks(NamespaceNetwork):
         self._remove_namespaces()
 
     def _open_tun_device(self, node: int) -> int:
-        with self.in_namespace(node):
+        with self.enter_namespace(node):
             device = os.open(Path("/dev/net/tun"), os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
             ifreq = struct.pack("16sH22x", _TUN_DEVICE_NAME.encode(), _IFF_TUN | _IFF_NO_PI)
             fcntl.ioctl(device, _TUNSETIFF, ifreq)

@@ -107,7 +107,7 @@ class NamespaceNetwork:
         self.virtual_ip_holder = node
 
     @contextmanager
-    def in_namespace(self, namespace: int | str) -> Iterator[None]:
+    def enter_namespace(self, namespace: int | str) -> Iterator[None]:
         """Switch this thread to a namespace, so that the sockets it opens belong there."""
         with Path("/proc/thread-self/ns/net").open("rb") as original:
             with (_NETNS_DIRECTORY / self.namespace_name(namespace)).open("rb") as target:

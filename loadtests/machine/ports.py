@@ -28,12 +28,14 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def free_port(count: int = 1) -> int:
-    """Return the first of `count` consecutive free ports that were not allocated recently."""
+def find_free_port(consecutive_count: int = 1) -> int:
+    """Return the first of `consecutive_count` consecutive free ports that were not allocated
+    recently.
+    """
     while True:
         for _ in itertools.repeat(None, 5_000):
-            port = random.randrange(FIRST_PORT, LAST_PORT - count + 2)
-            ports = range(port, port + count)
+            port = random.randrange(FIRST_PORT, LAST_PORT - consecutive_count + 2)
+            ports = range(port, port + consecutive_count)
             if _allocated_ports.keys().isdisjoint(ports) and all(_is_free(p) for p in ports):
                 _allocated_ports.update(dict.fromkeys(ports))
                 return port

@@ -53,7 +53,7 @@ def write_policy_and_build_settings(directory: Path) -> str:
     )
 
 
-class ProvisioningEffectsCheck:
+class ProvisioningEndToEndTest:
     """Writes through the provisioning API of the first node and checks the effect on all nodes with
     SIP requests.
     """
@@ -223,6 +223,6 @@ class ProvisioningEffectsCheck:
                 outcome = f"{phone.user} got {data[11:].partition(b'@')[0].decode()}"
                 phone.respond(message, 486, "Busy Here", destination=sender)
             elif message.status >= 300:
-                caller.ack_failure(invite, message)
+                caller.send_ack_for_failure(invite, message)
                 return outcome or str(message.status)
         raise AssertionError(f"no final response to the call to {number}")

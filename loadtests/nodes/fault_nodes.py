@@ -76,13 +76,15 @@ class FaultInjectionNode(Sipherd):
         self.shift_clock(0)
 
     def configure(
-        self, keys: dict[int, tuple[str, str]], capacity: int, extra_settings: str
+        self, key_pair_by_node: dict[int, tuple[str, str]], capacity: int, extra_settings: str
     ) -> None:
-        """Write the configuration; `keys` maps each node to its public and secret key."""
+        """Write the configuration; `key_pair_by_node` maps each node to its public and secret
+        key.
+        """
         key_file = self.directory / "cluster.key"
-        key_file.write_text(keys[self.node_number][1])
+        key_file.write_text(key_pair_by_node[self.node_number][1])
         key_file.chmod(0o600)
-        peer_ids = [number for number in keys if number != self.node_number]
+        peer_ids = [number for number in key_pair_by_node if number != self.node_number]
         settings = NODE_CONFIG_TEMPLATE.format(
             id=self.node_number,
             domain=DOMAIN,
@@ -93,7 +95,7 @@ class FaultInjectionNode(Sipherd):
             peers=", ".join(
                 f'{n} = "tcp://{node_ip_on_lossy_link(n)}:{CLUSTER_PORT}"' for n in peer_ids
             ),
-            keys=", ".join(f'{n} = "{keys[n][0]}"' for n in peer_ids),
+            keys=", ".join(f'{n} = "{key_pair_by_node[n][0]}"' for n in peer_ids),
             seed=str(self.node_number == 1).lower(),
             more=extra_settings,
         )

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.machine.syscall_faults import SyscallFaultInjector
 from loadtests.nodes.servers import DOMAIN
-from loadtests.nodes.warm_start import ForkServerClient, PreloadedSipherd
+from loadtests.nodes.warm_start import FastStartingSipherd, ForkServerClient
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone
 from loadtests.phones.wire import Dialog, ReceivedSipMessage, build_request
 from proxy.errors import SipherdError
@@ -117,7 +117,7 @@ class _PhonePair:
         if final is None:
             return 0, 0
         if final.status != 200:
-            self.caller.ack_failure(invite, final)
+            self.caller.send_ack_for_failure(invite, final)
             return final.status, 0
         dialog = Dialog.for_caller(invite, final)
         self.caller.send(dialog.build_in_dialog_request(self.caller, "ACK"))
@@ -185,8 +185,8 @@ class SyscallFaultTestBench:
             fork_server,
             directory,
         )
-        self.port = free_port()
-        self.server: PreloadedSipherd | None = None
+        self.port = find_free_port()
+        self.server: FastStartingSipherd | None = None
         self.phone_pair = _PhonePair(("127.0.0.1", self.port))
         self.uses_database = False
         self._crash_count = 0
@@ -198,7 +198,7 @@ class SyscallFaultTestBench:
 
     def new_server(
         self, uses_database: bool = False, old_runtime_dir: Path | None = None
-    ) -> PreloadedSipherd:
+    ) -> FastStartingSipherd:
         """Create an unstarted server in a new directory. If `old_runtime_dir` is given, it is
         copied, so that the server starts with the shared memory tables of an earlier server.
         """
@@ -211,7 +211,7 @@ class SyscallFaultTestBench:
         ).format(folder=directory)
         if uses_database:
             create_tables(f"sqlite:///{directory}/sipherd.db")
-        self.server = PreloadedSipherd(
+        self.server = FastStartingSipherd(
             self._preloaded_server_launcher, directory, settings, self.port
         )
         if old_runtime_dir is not None:
@@ -226,7 +226,7 @@ class SyscallFaultTestBench:
         )
         return self.server
 
-    def ensure_running(self, uses_database: bool) -> PreloadedSipherd:
+    def ensure_running(self, uses_database: bool) -> FastStartingSipherd:
         """Return a running server with some registered users, starting one if needed."""
         if (
             self.server is not None
@@ -269,18 +269,18 @@ class SyscallFaultTestBench:
     # -- observations ------------------------------------------------------------------------------
 
     @property
-    def current_server(self) -> PreloadedSipherd:
+    def current_server(self) -> FastStartingSipherd:
         """The sipherd server that is currently under test."""
         assert self.server is not None
         return self.server
 
     def mark_scenario_start_in_log(self) -> None:
-        """Remember the current length of the server's log, so that `log_since_scenario_start`
+        """Remember the current length of the server's log, so that `read_log_of_current_scenario`
         returns only what is written from now on.
         """
         self._log_offset_at_scenario_start = len(self.current_server.log)
 
-    def log_since_scenario_start(self) -> str:
+    def read_log_of_current_scenario(self) -> str:
         """Return the log written since `mark_scenario_start_in_log`."""
         return self.current_server.log[self._log_offset_at_scenario_start :]
 
@@ -300,7 +300,7 @@ class SyscallFaultTestBench:
             if title.startswith("udp worker")
         ]
 
-    def are_expected_process_titles(self, titles: set[str]) -> bool:
+    def match_expected_process_titles(self, titles: set[str]) -> bool:
         """Return True if `titles` are exactly the process titles of a healthy server's children."""
         non_workers = {title for title in titles if not title.startswith("udp worker")}
         expected = {"timekeeper", "control", "notifier", "tracer"} | (
@@ -311,19 +311,19 @@ class SyscallFaultTestBench:
     def _has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
         pids = self.child_pids_by_title()
-        if not self.are_expected_process_titles(set(pids)) or set(
+        if not self.match_expected_process_titles(set(pids)) or set(
             processes.child_pids(self.current_server.pid)
         ) != {*pids.values()}:
             return False
         ps_result = self.run_control_command("ps", {})
         rows = ps_result["Processes"] if ps_result else []
-        return self.are_expected_process_titles({row["Type"] for row in rows} - {"supervisor"})
+        return self.match_expected_process_titles({row["Type"] for row in rows} - {"supervisor"})
 
     # -- checks ------------------------------------------------------------------------------------
 
     def check_recovery(self, outcome: FaultOutcome) -> None:
         """Check that the server has recovered from a fault, and record problems in `outcome`."""
-        text = self.log_since_scenario_start()
+        text = self.read_log_of_current_scenario()
         crashes = len(_CRASH_LINE_PATTERN.findall(text))
         if has_traceback(text):
             outcome.problems.append("the log has a traceback")
@@ -333,7 +333,7 @@ class SyscallFaultTestBench:
             )
         else:
             outcome.problems += self._find_service_problems()
-            crashes = len(_CRASH_LINE_PATTERN.findall(self.log_since_scenario_start()))
+            crashes = len(_CRASH_LINE_PATTERN.findall(self.read_log_of_current_scenario()))
         # Log messages are rate-limited per cause, so an earlier line also counts.
         if outcome.was_operation_rejected and not _ERROR_OR_WARNING_PATTERN.search(
             self.current_server.log
@@ -341,7 +341,7 @@ class SyscallFaultTestBench:
             outcome.problems.append("an operation failed without a log message")
         outcome.crashes = crashes
         self._crash_count += crashes
-        outcome.log = self.log_since_scenario_start().splitlines()
+        outcome.log = self.read_log_of_current_scenario().splitlines()
 
     def _find_service_problems(self) -> list[str]:
         deadline = time.monotonic() + RECOVERY_TIMEOUT_S

@@ -31,8 +31,8 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings
-from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import SharedConfigReloadState
+from workers.runtime.mailbox import IpcMailbox
+from workers.runtime.revision import ConfigReloadCoordinator
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
 from workers.tables.runtime_dir import prepare_runtime_dir
@@ -49,7 +49,7 @@ _UNUSED_CARRIER_ADDRESS: Final = "127.0.9.251:5060"  # for calls to phones
 _WORKER_ROW_IN_PROCESS_TABLE, _TIMEKEEPER_ROW_IN_PROCESS_TABLE = 1, 2  # in the process table
 
 
-class BenchmarkCallScenario(NamedTuple):
+class BenchmarkedCallType(NamedTuple):
     """A type of call for the instruction count benchmark: the dialled prefix, the server
     configuration and additional policy code.
     """
@@ -60,15 +60,13 @@ class BenchmarkCallScenario(NamedTuple):
 
 
 CALL_SCENARIOS_BY_BENCHMARK_NAME: Final = {
-    "provider-phone": BenchmarkCallScenario(SUBSCRIBER_NUMBER_PREFIX),
-    "provider-carrier": BenchmarkCallScenario("+4989123"),
-    "provider-hidden": BenchmarkCallScenario(
-        "+4989123", policy_statement="request.hide_topology()"
-    ),
-    "media": BenchmarkCallScenario("+4989123", policy_statement="request.anchor_media()"),
-    "trunk": BenchmarkCallScenario("089123", "trunk"),
-    "sql": BenchmarkCallScenario("089123", "sql"),
-    "http": BenchmarkCallScenario("089123", "http"),
+    "provider-phone": BenchmarkedCallType(SUBSCRIBER_NUMBER_PREFIX),
+    "provider-carrier": BenchmarkedCallType("+4989123"),
+    "provider-hidden": BenchmarkedCallType("+4989123", policy_statement="request.hide_topology()"),
+    "media": BenchmarkedCallType("+4989123", policy_statement="request.anchor_media()"),
+    "trunk": BenchmarkedCallType("089123", "trunk"),
+    "sql": BenchmarkedCallType("089123", "sql"),
+    "http": BenchmarkedCallType("089123", "http"),
 }
 
 
@@ -93,7 +91,7 @@ class NodeBenchmark(WorkerBenchmark):
             CALL_SCENARIOS_BY_BENCHMARK_NAME[operation],
             worker_benchmark.open_socket("127.0.0.1"),
         )
-        self.lookups = Mailbox.open(1 << 16)
+        self.lookups = IpcMailbox.open(1 << 16)
         self.cdr_file = directory / "cdr.jsonl"
         config = load_config(self._write_config(directory, has_media=operation == "media"))
         prepare_runtime_dir(config.node.runtime_dir)
@@ -124,7 +122,7 @@ class NodeBenchmark(WorkerBenchmark):
             "other_worker_sockets_by_fd": [[]],
             "listeners": [Address.parse(b"127.0.0.1", self.server_socket.getsockname()[1])],
             "secret": bytes(32),
-            "config_reload_state": SharedConfigReloadState(),
+            "config_reload_state": ConfigReloadCoordinator(),
             "policy_bytecode": compile_script(config.routing.script),
         }
         self.process_context = ChildProcessContext(
@@ -141,7 +139,7 @@ class NodeBenchmark(WorkerBenchmark):
 
     def _write_config(self, directory: Path, has_media: bool) -> Path:
         if self.kind.server_config_name == "provider":
-            policy = settings.provider_policy(self.kind.policy_statement)
+            policy = settings.example_provider_policy_source(self.kind.policy_statement)
             carrier = (
                 _UNUSED_CARRIER_ADDRESS
                 if self.kind.dialled_prefix == SUBSCRIBER_NUMBER_PREFIX
@@ -279,7 +277,7 @@ class NodeBenchmark(WorkerBenchmark):
             result = queries.QueryResultPart(
                 query.query_id, 0, False, _result_rows_for_query(query, self.callee_hostport)
             )
-            encoded = queries.encode_result_part(result)
+            encoded = queries.encode_query_result_chunk(result)
             send_internal_message(self.process_context, 0, InternalMessage.STORAGE_RESULT, encoded)
         return bool(messages)
 

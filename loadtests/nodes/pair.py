@@ -9,7 +9,7 @@ from typing import Any
 
 import zmq
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from workers.control.client import send_command
 
@@ -29,35 +29,35 @@ class ClusterNode(Sipherd):
 
     def configure_cluster(
         self,
-        capacity: int,
+        location_capacity: int,
         port: int,
-        keys: dict[int, tuple[str, str]],
+        key_pair_by_node: dict[int, tuple[str, str]],
         settings: str = "",
-        contents: Sequence[str] = ("location",),
+        replicated_data_kinds: Sequence[str] = ("location",),
     ) -> None:
         """Write this node's configuration file, including the `[cluster]` section.
 
         Args:
-            capacity: The size of the location table.
+            location_capacity: The size of the location table.
             port: The port of the cluster link, which is the same on all nodes.
-            keys: The public and the secret key of each node, by node number.
+            key_pair_by_node: The public and the secret key of each node, by node number.
             settings: TOML to append after the cluster settings.
-            contents: The kinds of data to replicate.
+            replicated_data_kinds: The kinds of data to replicate.
         """
         key_file = self.directory / "cluster.key"
-        key_file.write_text(keys[self.node_number][1])
+        key_file.write_text(key_pair_by_node[self.node_number][1])
         key_file.chmod(0o600)
-        peer_ids = [number for number in keys if number != self.node_number]
+        peer_ids = [number for number in key_pair_by_node if number != self.node_number]
         peers = ", ".join(f'{n} = "tcp://127.0.0.{n}:{port}"' for n in peer_ids)
-        peer_keys = ", ".join(f'{n} = "{keys[n][0]}"' for n in peer_ids)
-        text = self._build_config_toml(capacity).replace(
+        peer_keys = ", ".join(f'{n} = "{key_pair_by_node[n][0]}"' for n in peer_ids)
+        text = self._build_config_toml(location_capacity).replace(
             "id = 1\n", f"id = {self.node_number}\n", 1
         )
         self.config_path.write_text(
             f"{text}[cluster]\nid = 1\nseed = {json.dumps(self.node_number == 1)}\n"
             f'bind = "tcp://127.0.0.{self.node_number}:{port}"\npeers = {{ {peers} }}\n'
             f"peer_keys = {{ {peer_keys} }}\nkey_file = {json.dumps(str(key_file))}\n"
-            f"contents = {json.dumps(contents)}\n{settings}"
+            f"contents = {json.dumps(replicated_data_kinds)}\n{settings}"
         )
 
     def cluster_status(self) -> ClusterStatus:
@@ -76,23 +76,23 @@ class ClusterNode(Sipherd):
 
 def make_cluster_pair(
     directory: Path,
-    capacity: int,
+    location_capacity: int,
     settings: Sequence[str] = ("", ""),
-    contents: Sequence[str] = ("location",),
+    replicated_data_kinds: Sequence[str] = ("location",),
 ) -> tuple[ClusterNode, ClusterNode]:
     """Create two configured cluster nodes without starting them.
 
     Args:
-        capacity: The size of each node's location table.
+        location_capacity: The size of each node's location table.
         settings: Additional TOML for node 1 and for node 2.
-        contents: The kinds of data to replicate.
+        replicated_data_kinds: The kinds of data to replicate.
     """
     keys = {}
     for number in (1, 2):
         public_key, secret_key = zmq.curve_keypair()
         keys[number] = (public_key.decode(), secret_key.decode())
-    port = free_port(2)
-    first, second = (ClusterNode(directory / f"node-{n}", n, capacity) for n in (1, 2))
+    port = find_free_port(2)
+    first, second = (ClusterNode(directory / f"node-{n}", n, location_capacity) for n in (1, 2))
     for node, extra_settings in zip((first, second), settings, strict=True):
-        node.configure_cluster(capacity, port, keys, extra_settings, contents)
+        node.configure_cluster(location_capacity, port, keys, extra_settings, replicated_data_kinds)
     return first, second

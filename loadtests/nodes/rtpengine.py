@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Self
 
-from loadtests.machine.ports import free_port, release_port, unique_loopback_address
+from loadtests.machine.ports import find_free_port, release_port, unique_loopback_address
 from loadtests.nodes.servers import wait_until
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
 
@@ -26,7 +26,7 @@ class Rtpengine:
     def __init__(
         self, directory: Path, host: str = HOST, networks: dict[str, str] | None = None
     ) -> None:
-        self.host, self.port = host, free_port()
+        self.host, self.port = host, find_free_port()
         interface_specs = (f"{name}/{address}" for name, address in (networks or {}).items())
         self.interfaces = list(interface_specs) or [host]
         self.recordings_dir = directory / "recordings"
@@ -40,7 +40,7 @@ class Rtpengine:
         return f"{self.host}:{self.port}"
 
     @property
-    def log(self) -> str:
+    def log_tail(self) -> str:
         """The last 6,000 characters of rtpengine's log."""
         return self.log_path.read_text(errors="replace")[-6000:]
 
@@ -54,7 +54,7 @@ class Rtpengine:
         ]
         with self.log_path.open("wb") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
-        assert wait_until(lambda: self.ng_command("ping", 0.1) is not None, 20), self.log
+        assert wait_until(lambda: self.ng_command("ping", 0.1) is not None, 20), self.log_tail
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from loadtests.machine import processes
-from loadtests.machine.ports import free_port, release_port
+from loadtests.machine.ports import find_free_port, release_port
 from proxy.errors import SipherdError
 from workers.control.client import send_command
 
@@ -42,7 +42,7 @@ def hostport(host: str, port: int) -> str:
 def options_ping(host: str, port: int, timeout: float = 0.25) -> bool:
     """Return True if the server responds to an OPTIONS with 200 within `timeout`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    local_port = free_port()
+    local_port = find_free_port()
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
             sock.settimeout(timeout)
@@ -78,7 +78,7 @@ class Server:
         self.directory = directory
         self.source_root = PROJECT_ROOT  # sipherd's source directory
         self.host = "127.0.0.1"
-        self.port = port or free_port()
+        self.port = port or find_free_port()
         self.listens_on_ipv6 = listens_on_ipv6
         self.domain = DOMAIN
         self.load_generator_port = 0
@@ -239,10 +239,10 @@ class Sipherd(Server):
         return elapsed_s
 
     def run_command(
-        self, *arguments: str, timeout: float = 120, text: str = ""
+        self, *arguments: str, timeout: float = 120, stdin_text: str = ""
     ) -> subprocess.CompletedProcess[str]:
-        """Run the `sipherd` command with `arguments`, and return its exit status and output. `text`
-        is its standard input.
+        """Run the `sipherd` command with `arguments`, and return its exit status and output.
+        `stdin_text` is its standard input.
         """
         environment = dict(os.environ, PYTHONPATH=str(PROJECT_ROOT))
         return subprocess.run(
@@ -250,7 +250,7 @@ class Sipherd(Server):
             cwd=PROJECT_ROOT,
             env=environment,
             capture_output=True,
-            input=text,
+            input=stdin_text,
             text=True,
             timeout=timeout,
             check=False,
@@ -273,7 +273,7 @@ class Sipherd(Server):
         values: dict[str, int] = self.ctl("get_statistics", statistics=list(names))
         return values
 
-    def run_table_check(self) -> subprocess.CompletedProcess[str]:
+    def check_shared_table_integrity(self) -> subprocess.CompletedProcess[str]:
         """Run `sipherd table check` on this server's tables."""
         return self.run_command("table", "check", "-c", str(self.config_path))
 

@@ -36,7 +36,7 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
 from proxy.core.local_names import ServerIdentity
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.certificates import TlsContexts
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
@@ -85,7 +85,7 @@ class TcpTlsBenchmark(WorkerBenchmark):
         self.port = sock.getsockname()[1]
         endpoint = Endpoint("127.0.0.1", self.port)
         self.listener = StreamListener(FIRST_STREAM_LISTENER_ID, transport, endpoint, sock)
-        flows, self.mailbox = FlowTable.create(0, 7), Mailbox.open(_UNREACHABLY_HIGH_CAPACITY)
+        flows, self.mailbox = FlowTable.create(0, 7), IpcMailbox.open(_UNREACHABLY_HIGH_CAPACITY)
         flows.reset()
         worker = self.worker_event_loop.worker
         worker.server_identity = ServerIdentity(

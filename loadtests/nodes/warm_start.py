@@ -31,7 +31,7 @@ from typing import Any, Self
 from setproctitle import setproctitle
 
 from loadtests.machine import processes, syscall_faults
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import send_command
 from workers.system.pure_python import select_compiled_or_source
@@ -233,7 +233,7 @@ class PreloadedServer:
     """A server started by the fork server from a settings file. It can be restarted."""
 
     def __init__(self, directory: Path, settings: str) -> None:
-        self.directory, self.port = directory, free_port()
+        self.directory, self.port = directory, find_free_port()
         self.config_path, self.log_path = directory / "s.toml", directory / "stderr"
         self.config_path.write_text(settings.replace("PORT", str(self.port)))
         self.process: subprocess.Popen[bytes] | ForkServerProcess | None = None
@@ -311,7 +311,7 @@ class PreloadedServer:
         return response["result"]
 
 
-class PreloadedSipherd(Sipherd):
+class FastStartingSipherd(Sipherd):
     """A sipherd server that starts quickly, because it is forked from a process that has already
     imported its modules.
     """

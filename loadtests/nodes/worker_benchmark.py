@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.api.request import Policy
-from proxy.shm.changes import TableChangeRing
-from proxy.shm.inbox import Inbox
-from proxy.shm.shards import ShardTable
+from proxy.shm.changes import ChangeLogRingBuffer
+from proxy.shm.inbox import InterProcessQueue
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.sip.message import parse
 from workers.settings.policy_script import RoutingScript, load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import ChangeReaderWaker
+from workers.system.wakeups import ChangeLogNotifier
 from workers.testing import policy_kit
 from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
 from workers.udp import event_loop, loop_io
@@ -163,13 +163,13 @@ class WorkerBenchmark:
         if operation == "digest" or operation in REGISTER_TEMPLATE_BY_VENDOR:
             users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(self.batch_size)})
             policy_kit.enable_authentication(worker, users, Config(), directory)
-        ring, inbox = TableChangeRing.create(), Inbox.create()
+        ring, inbox = ChangeLogRingBuffer.create(), InterProcessQueue.create()
         wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
         worker.location.enable_change_log(ring, LOCATION_TABLE_ID)
-        shards = ShardTable.create(None, 1)
+        shards = CallIdToWorkerMap.create(None, 1)
         dispatch = CallDispatcher(0, shards, [inbox], [wake_fd], worker.worker.counters)
         sockets = [DatagramSocket(self.server_socket.fileno(), 0)]
-        readers = ChangeReaderWaker(ring, [])
+        readers = ChangeLogNotifier(ring, [])
         loop = event_loop.WorkerEventLoop(
             worker.core,
             sockets,
@@ -300,7 +300,7 @@ class WorkerBenchmark:
         ]
         return self.exchange_datagrams(requests, self.phone_socket)[0]
 
-    def send_registers_like_phone_vendor(
+    def send_registers_in_vendor_format(
         self, vendor: str, cseq: int, authorization: Callable[[int], str] = lambda i: ""
     ) -> list[str]:
         """Send a batch of REGISTERs from behind NAT in one vendor's format; return the
@@ -440,7 +440,7 @@ def run_batches(
     uri, register = "sip:example.com", benchmark.send_register_batch
     if operation in REGISTER_TEMPLATE_BY_VENDOR:
         uri = REGISTER_TEMPLATE_BY_VENDOR[operation].split()[1].replace("@DOMAIN@", "example.com")
-        register = partial(benchmark.send_registers_like_phone_vendor, operation)
+        register = partial(benchmark.send_registers_in_vendor_format, operation)
     if calls:
         benchmark.set_up_before_first_call()
     responses = [] if calls else register(1)

@@ -371,7 +371,7 @@ class OutgoingCall:
             and self.dialog.cseq == 1
             and self.credentials.store_challenge(response)
         ):
-            self.ack_failure(response)
+            self.send_ack_for_failure(response)
             self.other_requests_retransmit_count += self.transaction.retransmissions
             self.dialog.cseq += 1
             self.transaction = self.create_invite_transaction()
@@ -395,7 +395,7 @@ class OutgoingCall:
         if response.status < 300:
             self.acknowledge(response)
         else:
-            self.ack_failure(response)
+            self.send_ack_for_failure(response)
         return response.status
 
     async def await_final_response(self, timeout_s: float = 2 * TRANSACTION_TIMEOUT_S) -> None:
@@ -408,16 +408,16 @@ class OutgoingCall:
         elif final.status != self.expected_status_by_call_kind.get(self.scenario_name, 200):
             self.record_failure(final.start_line)
         elif final.status == 200:
-            await self.ack_talk_and_hang_up(final)
+            await self.send_ack_then_bye(final)
         else:
-            self.ack_failure(final)
+            self.send_ack_for_failure(final)
             self.counters.busy_call_count += self.scenario_name == "busy"
             self.counters.cancelled_call_count += self.scenario_name != "busy"
 
-    def ack_failure(self, final: ReceivedSipMessage) -> None:
+    def send_ack_for_failure(self, final_response: ReceivedSipMessage) -> None:
         """Send the hop-by-hop ACK for a failure response."""
         self.ack_text = build_cancel_or_failure_ack(
-            self.phone_socket, "ACK", self.transaction.request_text, final.get("to")
+            self.phone_socket, "ACK", self.transaction.request_text, final_response.get("to")
         )
         self.phone_socket.send(self.ack_text)
 
@@ -457,7 +457,7 @@ class OutgoingCall:
             self.acknowledge(response)
         return response.status if response else 0
 
-    async def wait_for_talk_time(self) -> None:
+    async def sleep_for_call_duration(self) -> None:
         """Sleep for as long as the simulated parties talk, before the call is hung up."""
         await asyncio.sleep(self.rng.uniform(0.0, 0.4))
 
@@ -468,9 +468,9 @@ class OutgoingCall:
         self.phone_socket.send(self.ack_text)
         self.is_in_setup = False
 
-    async def ack_talk_and_hang_up(self, final: ReceivedSipMessage) -> None:
+    async def send_ack_then_bye(self, final_response: ReceivedSipMessage) -> None:
         """ACK the 2xx, stay in the call briefly, and send BYE."""
-        self.acknowledge(final)
-        await self.wait_for_talk_time()
+        self.acknowledge(final_response)
+        await self.sleep_for_call_duration()
         if await self.send_request("BYE") == 200:
             self.counters.answered_call_count += 1

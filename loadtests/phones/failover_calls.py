@@ -152,11 +152,11 @@ class FailoverCall(OutgoingCall):
                     return
         await self.await_final_response()
 
-    async def ack_talk_and_hang_up(self, final: ReceivedSipMessage) -> None:
+    async def send_ack_then_bye(self, final_response: ReceivedSipMessage) -> None:
         if self.scenario_name == "unacked":
             self.ready_for_failover.set()
             await self.failover_events.virtual_ip_moved.wait()
-        self.acknowledge(final)
+        self.acknowledge(final_response)
         self.is_up = True
         self.ready_for_failover.set()
         await (

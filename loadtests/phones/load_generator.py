@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Server, parse_last_json_line
 
 _PHONES_DIR = Path(__file__).parent
@@ -46,7 +46,7 @@ def first_source_port_for_server(server: Server) -> int:
     new ones.
     """
     if not server.load_generator_port:
-        server.load_generator_port = free_port(2)
+        server.load_generator_port = find_free_port(2)
     return server.load_generator_port
 
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.phones import wire
 from loadtests.phones.credentials import Credentials
@@ -37,7 +37,7 @@ class SharedUdpTransport:
     def __init__(
         self, server: tuple[str, int] = ("", 0), host: str = "127.0.0.1", port: int = 0
     ) -> None:
-        self.host, self.port = host, port or free_port()
+        self.host, self.port = host, port or find_free_port()
         self.address = f"{host}:{self.port}"
         self.send_function_for_last_source: SendFunction = lambda data: self.sock.sendto(
             data, server

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Self
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN, hostport
 from loadtests.phones import wire
 from loadtests.phones.credentials import Credentials
@@ -31,7 +31,7 @@ class Phone:
         self.server = server
         family = socket.AF_INET6 if ":" in local else socket.AF_INET
         self.sock = socket.socket(family, socket.SOCK_DGRAM)
-        self.sock.bind((local, port or free_port()))
+        self.sock.bind((local, port or find_free_port()))
         host, self.port = self.sock.getsockname()[:2]
         self.address = hostport(host, self.port)
         self.aor = f"sip:{user}@{DOMAIN}"
@@ -118,7 +118,7 @@ class Phone:
             self.send(text)
             response = self.receive_final_response(method)
             if method == "INVITE" and response.status >= 300:
-                self.ack_failure(text, response)
+                self.send_ack_for_failure(text, response)
             if credentials.challenge or not credentials.store_challenge(response):
                 return response
 
@@ -213,9 +213,9 @@ class Phone:
         self.send(self.build_in_dialog_request("ACK", invite, answer, 0))
         return answer
 
-    def ack_failure(self, invite: str, final: ReceivedSipMessage) -> None:
+    def send_ack_for_failure(self, invite: str, final_response: ReceivedSipMessage) -> None:
         """Send the hop-by-hop ACK for a failed INVITE."""
-        self.send(wire.build_cancel_or_failure_ack(self, "ACK", invite, final.get("To")))
+        self.send(wire.build_cancel_or_failure_ack(self, "ACK", invite, final_response.get("To")))
 
     def cancel(self, invite: str) -> None:
         """Send a CANCEL for an INVITE."""

@@ -205,7 +205,7 @@ class SipUser(User):
         first. A busy response is not a failure. `with_reinvite` adds a re-INVITE halfway through.
         """
         call = self.create_call(user)
-        if await self.connect(call, 486) != 200:
+        if await self.send_invite_and_wait(call, 486) != 200:
             return
         if with_reinvite and not await wait_for_event(call.remote_hang_up_event, talk_s / 2):
             await self.send_request(call, "INVITE", "re-INVITE")
@@ -224,7 +224,7 @@ class SipUser(User):
             await self.send_request(call, "CANCEL", "while ringing")
 
         on_ringing = lambda: cancels.append(asyncio.create_task(give_up()))  # noqa: E731
-        status = await self.connect(call, 486, 487, on_ringing=on_ringing)
+        status = await self.send_invite_and_wait(call, 486, 487, on_ringing=on_ringing)
         await asyncio.gather(*cancels)
         if status == 200 and not call.remote_hang_up_event.is_set():
             await self.send_request(call, "BYE", "call")
@@ -248,7 +248,7 @@ class SipUser(User):
         )
         return call
 
-    async def connect(
+    async def send_invite_and_wait(
         self, call: OutgoingCall, *tolerated: int, on_ringing: Callable[[], None] = lambda: None
     ) -> int:
         """Send the INVITE and return the final status, which must be 200 or one of `tolerated`."""
@@ -266,11 +266,11 @@ class SipUser(User):
                 call.record_failure(f"{status or 'no answer'}")
         return status
 
-    async def send_request(self, call: OutgoingCall, method: str, name: str) -> None:
+    async def send_request(self, call: OutgoingCall, method: str, statistic_name: str) -> None:
         """Send a BYE, CANCEL or re-INVITE in a call and report its duration to Locust. An error
         response is tolerated if the other party ended the call at the same moment.
         """
-        with self.time_and_report_to_locust(method, name, call.counters):
+        with self.time_and_report_to_locust(method, statistic_name, call.counters):
             status = await call.send_request(
                 method, *(_BYE_GLARE_STATUSES if method != "CANCEL" else (481,))
             )

@@ -102,7 +102,9 @@ class BackgroundTraffic:
                 rate,
             )
             self.spawn(
-                self.run_generator_until_stopped([refreshes, ("call", "-u", 100, "-r", rate / 20)])
+                self.run_load_generator_until_stopped(
+                    [refreshes, ("call", "-u", 100, "-r", rate / 20)]
+                )
             )
 
     async def finish(self, timeout_s: float = 150.0) -> None:
@@ -164,11 +166,13 @@ class BackgroundTraffic:
         for callee in self.callees:
             callee.calls.pop(call.call_id, None)
 
-    async def run_generator_until_stopped(self, loads: Sequence[tuple[object, ...]]) -> None:
-        """Run the C load generator repeatedly until the traffic is stopped. Each item of `loads` is
-        a generator mode with its options, and the runs cycle through them.
+    async def run_load_generator_until_stopped(
+        self, load_profiles: Sequence[tuple[object, ...]]
+    ) -> None:
+        """Run the C load generator repeatedly until the traffic is stopped. Each item of
+        `load_profiles` is a generator mode with its options, and the runs cycle through them.
         """
-        for number, (mode, *options) in enumerate(itertools.cycle(loads)):
+        for number, (mode, *options) in enumerate(itertools.cycle(load_profiles)):
             if self.is_stopping:
                 return
             arguments = (str(mode), *options, "-d", self.traffic_profile.load_generator_phase_s)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol, cast
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN
 
 T1, T2, TRANSACTION_TIMEOUT_S = 0.5, 4.0, 32.0
@@ -107,7 +107,7 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
         cls, server: tuple[str, int], host: str = "127.0.0.1", port: int = 0
     ) -> SharedPhoneSocket:
         phone_socket = cls(server)
-        port = port or free_port()
+        port = port or find_free_port()
         await asyncio.get_running_loop().create_datagram_endpoint(
             lambda: phone_socket, local_addr=(host, port)
         )

@@ -261,7 +261,7 @@ class _AnycastRun:
         for phone_socket in sockets:
             phone_socket.close()
 
-    def retransmitted_calls(self) -> dict[str, list[str]]:
+    def call_ids_with_retransmissions(self) -> dict[str, list[str]]:
         """Return the Call-IDs of the calls that needed retransmissions, split by whether they used
         the node that the test slows down.
 
@@ -318,7 +318,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         try:
             start_all_nodes(nodes)
             run = _AnycastRun(list(nodes), args)
-            with network.in_namespace(PHONES_NAMESPACE):
+            with network.enter_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls_with_slow_node() if args.slow else run.run_calls())
             wrong_cdrs = run.calls_with_wrong_cdrs()
             leftovers = {node.node_number: node.dialog_counts() for node in run.nodes}
@@ -336,7 +336,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         "calls": args.calls,
         "ended": ended_count,
         "left": leftovers,
-        "repeated": run.retransmitted_calls(),
+        "repeated": run.call_ids_with_retransmissions(),
         "wrong": wrong_cdrs[:20],
         "internal_errors": errors,
         "failures": failures[:20],

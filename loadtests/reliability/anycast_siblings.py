@@ -135,7 +135,7 @@ class AnycastPhone(Phone):
         while (data := self.receive_raw(0.0)) is not None:
             packet, invite = ReceivedSipMessage(data), self.cancelled_invite
             if packet.status == 487 and f"Call-ID: {packet.get('call-id')}\r\n" in invite:
-                self.ack_failure(invite, packet)
+                self.send_ack_for_failure(invite, packet)
 
     def build_register(self, authorization: str) -> str:
         """Build a REGISTER with the given Authorization header."""
@@ -163,7 +163,7 @@ class AnycastPhone(Phone):
             text = self.build_invite(user)
             self.send(text)
             challenge = self.expect(407, "INVITE")
-            self.ack_failure(text, challenge)
+            self.send_ack_for_failure(text, challenge)
             assert self.invite_credentials.store_challenge(challenge)
         headers += self.invite_credentials.authorization_header(
             "INVITE", f"sip:{user}@{DOMAIN}", "once"
@@ -286,7 +286,7 @@ class CallScenarioRunner:
             if status == 200:
                 sender.send(dialog.build_in_dialog_request(sender, "ACK", via=sender.via()))
             else:
-                sender.ack_failure(text, response)
+                sender.send_ack_for_failure(text, response)
             receiver.expect(method="ACK")
 
     def _check_cancel(self) -> None:
@@ -302,7 +302,7 @@ class CallScenarioRunner:
         self._expect_cancel(self.callee_phone, packet)
         self.second_callee_phone.respond(second_invite, 180, "Ringing")  # too late
         self._expect_cancel(self.second_callee_phone, second_invite)
-        self.caller_phone.ack_failure(
+        self.caller_phone.send_ack_for_failure(
             text, self.caller_phone.expect(487, "INVITE", skip=(100, 180))
         )
 
@@ -393,7 +393,7 @@ class CallScenarioRunner:
         assert (final.status, final.method) == (200, "CANCEL"), final.data
         alice.seen_datagrams.add(final.data)
         alice.anycast_router.skipped_node = 0
-        alice.ack_failure(text, alice.expect(487, "INVITE"))
+        alice.send_ack_for_failure(text, alice.expect(487, "INVITE"))
         alice.cancelled_invite = text
 
     def _retransmit_to_other_node(self) -> None:
@@ -485,7 +485,7 @@ class AnycastServers:
         self, anycast_network: anycast.AnycastNetwork, directory: Path, stack: ExitStack
     ) -> None:
         self.anycast_network = anycast_network
-        with anycast_network.in_namespace(PHONES_NAMESPACE):
+        with anycast_network.enter_namespace(PHONES_NAMESPACE):
             service = stack.enter_context(FakePushService(PHONES_IP))
             self.rtpengine = None
             if shutil.which("rtpengine"):
@@ -509,7 +509,7 @@ class AnycastServers:
 
     def is_media_relay_idle(self) -> bool:
         """Return True if the media relay has no calls left."""
-        with self.anycast_network.in_namespace(PHONES_NAMESPACE):
+        with self.anycast_network.enter_namespace(PHONES_NAMESPACE):
             return self.rtpengine is None or not self.rtpengine.active_call_ids()
 
 
@@ -545,7 +545,7 @@ def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[
     for number in range(args.rounds):
         router = SimulatedAnycastRouter(args.nodes, args.seed and args.seed + number)
         router.last_picked_node = number
-        with servers.anycast_network.in_namespace(PHONES_NAMESPACE):
+        with servers.anycast_network.enter_namespace(PHONES_NAMESPACE):
             rounds.append(CallScenarioRunner(router, servers, number))
         if failure := rounds[-1].run_scenarios():
             return [f"round {number}, nodes {router.chosen_nodes}: {failure}"], []

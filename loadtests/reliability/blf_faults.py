@@ -147,7 +147,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
                     raise ServerFailed(
                         f"node {node.node_number} is not synced:\n{node.log[-4000:]}"
                     )
-            with network.in_namespace(PHONES_NAMESPACE):
+            with network.enter_namespace(PHONES_NAMESPACE):
                 run = _BlfFaultRun(network, nodes, args)
                 asyncio.run(run.run_phases())
             internal_errors = sum(node.log.count("internal error") for node in nodes)

@@ -171,12 +171,12 @@ class ScriptedOutgoingCall(OutgoingCall):
     async def await_final_response(self, timeout_s: float = 100.0) -> None:
         await super().await_final_response(timeout_s)
 
-    async def ack_talk_and_hang_up(self, final: ReceivedSipMessage) -> None:
+    async def send_ack_then_bye(self, final_response: ReceivedSipMessage) -> None:
         if self.scenario_name == "caller":
-            await super().ack_talk_and_hang_up(final)
+            await super().send_ack_then_bye(final_response)
             return
         if self.scenario_name != "noack":
-            self.acknowledge(final)
+            self.acknowledge(final_response)
         try:
             await asyncio.wait_for(
                 self.remote_hang_up_event.wait(), 60.0 if self.scenario_name == "noack" else 400.0
@@ -185,7 +185,7 @@ class ScriptedOutgoingCall(OutgoingCall):
         except TimeoutError:
             self.record_failure("neither party hung up")
 
-    async def wait_for_talk_time(self) -> None:
+    async def sleep_for_call_duration(self) -> None:
         await self.hang_up_event.wait()
         await asyncio.sleep(self.rng.uniform(0.0, self.max_hang_up_delay_s))
 
@@ -325,7 +325,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         if args.media:
             streams = rtpengine.active_call_ids()
         statistics = server.statistics("dialog:", "sipherd:dialog_byes", "sipherd:dialog_pings")
-        table_check = server.run_table_check()
+        table_check = server.check_shared_table_integrity()
     report = {
         "seed": args.seed,
         "calls": args.calls,

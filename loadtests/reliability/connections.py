@@ -42,7 +42,7 @@ from pathlib import Path
 
 from loadtests.machine import processes
 from loadtests.machine.certificates import generate_certificate
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.tcp_tls_phones import insecure_tls_context
 from loadtests.phones.wire import build_register, build_register_for_transport
@@ -382,7 +382,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     generate_certificate(directory)
-    port = free_port()
+    port = find_free_port()
     listen = {"tls": [f"127.0.0.1:{port}"]}
     limits = "connections = 100_000\n"
     if args.run == "storm":  # more connections than one process has descriptors for

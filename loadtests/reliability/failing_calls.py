@@ -165,7 +165,7 @@ def _kill_and_replace_worker(bench: SyscallFaultTestBench) -> bool:
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
         if (
-            bench.are_expected_process_titles(set(bench.child_pids_by_title()))
+            bench.match_expected_process_titles(set(bench.child_pids_by_title()))
             and victim not in bench.worker_pids()
         ):
             return bench.phone_pair.send_options() == 200
@@ -194,7 +194,7 @@ def _signal_and_await_new_workers(bench: SyscallFaultTestBench, signal_number: i
         now = set(bench.worker_pids())
         if len(now) == expected and not now & old_pids:
             return True
-        if ": new workers aborted " in bench.log_since_scenario_start():
+        if ": new workers aborted " in bench.read_log_of_current_scenario():
             return False
         time.sleep(0.005)
     return False
@@ -228,7 +228,7 @@ def _run_control_commands(bench: SyscallFaultTestBench) -> bool:
 
 
 @dataclass(frozen=True)
-class ServerStartFaultScenario(SyscallFaultScenario):
+class FaultDuringStartupScenario(SyscallFaultScenario):
     """A test scenario in which a system call fails while the server starts. The start is either a
     fresh one or follows a kill. The fault hits either the supervisor or its children.
     """
@@ -292,7 +292,7 @@ class ServerStartFaultScenario(SyscallFaultScenario):
 
 
 @dataclass(frozen=True)
-class ServerStopFaultScenario(SyscallFaultScenario):
+class FaultDuringShutdownScenario(SyscallFaultScenario):
     """A test scenario in which a system call fails during shutdown; the restarted server must still
     have all its data.
     """
@@ -306,7 +306,7 @@ class ServerStopFaultScenario(SyscallFaultScenario):
         problems = outcome.problems
         if outcome.was_operation_rejected:
             problems.append(f"the server exited with status {server.exit_status}")
-        text = bench.log_since_scenario_start()
+        text = bench.read_log_of_current_scenario()
         if has_traceback(text):
             problems.append("the log has a traceback")
         outcome.was_operation_rejected, outcome.log = False, text.splitlines()
@@ -337,22 +337,22 @@ def _pid_range_matching_no_process(bench: SyscallFaultTestBench) -> PidRange:
 
 
 SCENARIOS: Final = (
-    ServerStartFaultScenario(
+    FaultDuringStartupScenario(
         "start of the supervisor", _pid_range_matching_no_process, stop_server
     ),
-    ServerStartFaultScenario(
+    FaultDuringStartupScenario(
         "start of the children",
         _pid_range_matching_no_process,
         stop_server,
         processes_to_inject_into="children",
     ),
-    ServerStartFaultScenario(
+    FaultDuringStartupScenario(
         "restart of the supervisor",
         _pid_range_matching_no_process,
         stop_server,
         is_restart_after_kill=True,
     ),
-    ServerStartFaultScenario(
+    FaultDuringStartupScenario(
         "restart of the children",
         _pid_range_matching_no_process,
         stop_server,
@@ -379,8 +379,8 @@ SCENARIOS: Final = (
         "commit", _storage_process_pid_range, _register_with_db_commit, uses_database=True
     ),
     SyscallFaultScenario("commands", _control_process_pid_range, _run_control_commands),
-    ServerStopFaultScenario("stop by the supervisor", _supervisor_pid_range, stop_server),
-    ServerStopFaultScenario("stop by the children", _child_pid_range, stop_server),
+    FaultDuringShutdownScenario("stop by the supervisor", _supervisor_pid_range, stop_server),
+    FaultDuringShutdownScenario("stop by the children", _child_pid_range, stop_server),
 )
 
 
@@ -496,7 +496,7 @@ class _FaultInjectionRun:
             )
 
 
-def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
+def run_syscall_fault_scenarios(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Make system calls fail in each selected scenario, and return the report."""
     started_at = time.monotonic()
     faults = SyscallFaultInjector(directory / "orders")
@@ -544,7 +544,7 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="print the Python stack at each fault")
     args = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="failing-calls-"))
-    report = run(args, directory)
+    report = run_syscall_fault_scenarios(args, directory)
     if report["failure_count"] == 0:
         shutil.rmtree(directory)
     print(json.dumps(report))

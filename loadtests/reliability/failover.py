@@ -358,10 +358,10 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
                         f"node {node.node_number} is not synced:\n{node.log[-4000:]}"
                     )
             run = _FailoverRun(network, [first, second], args)
-            with network.in_namespace(PHONES_NAMESPACE):
+            with network.enter_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls())
             audit = _check_call_endings(run)
-            table_check = second.run_table_check()
+            table_check = second.check_shared_table_integrity()
             logs = first.log + second.log
     before = run.report_fields["before"]
     report = {

@@ -67,7 +67,7 @@ class RegisterOperation:
     sent_at: float
 
 
-class RegistrantWithHistory(Registrant):
+class PhoneWithRegisterLog(Registrant):
     """A phone that records the outcome of each of its REGISTERs."""
 
     def __init__(self, user: str, phone_socket: SharedPhoneSocket, home_node: int) -> None:
@@ -127,26 +127,28 @@ class _RegistrationLoad:
     def __init__(self, node_addresses: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
         self.node_addresses, self.phones_use_any_node = node_addresses, roaming
         self.rng = random.Random(seed)
-        self.phones: list[RegistrantWithHistory] = []
+        self.phones: list[PhoneWithRegisterLog] = []
         self.accepted_register_count = self.rejected_register_count = (
             self.timed_out_register_count
         ) = 0
         self.stop_event = asyncio.Event()
 
-    async def create_and_register_phones(self, quiet_count: int, busy_count: int) -> None:
-        """Create and register all phones. `quiet_count` of them send nothing afterwards, and
-        `busy_count` of them keep registering and unregistering.
+    async def create_and_register_phones(
+        self, idle_phone_count: int, active_phone_count: int
+    ) -> None:
+        """Create and register all phones. `idle_phone_count` of them send nothing afterwards, and
+        `active_phone_count` of them keep registering and unregistering.
         """
         sockets = [
             await SharedPhoneSocket.open(next(iter(self.node_addresses.values())), PHONES_IP)
             for _ in range(8)
         ]
         nodes = list(self.node_addresses)
-        for number in range(quiet_count + busy_count):
-            kind = "quiet" if number < quiet_count else "busy"
+        for number in range(idle_phone_count + active_phone_count):
+            kind = "quiet" if number < idle_phone_count else "busy"
             home_node = nodes[number % len(nodes)]
             self.phones.append(
-                RegistrantWithHistory(f"{kind}{number}", sockets[number % 8], home_node)
+                PhoneWithRegisterLog(f"{kind}{number}", sockets[number % 8], home_node)
             )
         for start in range(0, len(self.phones), REGISTER_BATCH_SIZE):
             batch = self.phones[start : start + REGISTER_BATCH_SIZE]
@@ -159,7 +161,7 @@ class _RegistrationLoad:
         busy_phones = [item for item in self.phones if item.user.startswith("busy")]
         await asyncio.gather(*(self._run_phone(item) for item in busy_phones))
 
-    async def _run_phone(self, phone: RegistrantWithHistory) -> None:
+    async def _run_phone(self, phone: PhoneWithRegisterLog) -> None:
         avoided_node = 0
         while not self.stop_event.is_set():
             await asyncio.sleep(self.rng.uniform(0.1, 0.9))
@@ -182,7 +184,7 @@ class _RegistrationLoad:
             avoided_node = 0 if succeeded else node
 
     async def _register_and_count(
-        self, phone: RegistrantWithHistory, adds_binding: bool, node: int
+        self, phone: PhoneWithRegisterLog, adds_binding: bool, node: int
     ) -> bool:
         succeeded = await phone.register_at_node(adds_binding, node, self.node_addresses[node])
         self.accepted_register_count += succeeded
@@ -192,7 +194,7 @@ class _RegistrationLoad:
             self.rejected_register_count += 1
         return succeeded
 
-    def group_phones_by_binding_correctness(self, contacts: dict[str, int]) -> dict[str, list[str]]:
+    def classify_phones_by_binding_state(self, contacts: dict[str, int]) -> dict[str, list[str]]:
         """Compare one node's bindings with what was confirmed to the phones. Group the phones into
         those whose binding is correct, missing, or present although it was removed.
         """
@@ -256,7 +258,7 @@ class _ScenarioRun:
     def _check_bindings(self) -> ScenarioResult:
         """Compare the nodes' bindings with what was confirmed to the phones."""
         verdicts = [
-            self.registration_load.group_phones_by_binding_correctness(node.contact_cseq_by_user())
+            self.registration_load.classify_phones_by_binding_state(node.contact_cseq_by_user())
             for node in self.nodes
         ]
         lost = {description for verdict in verdicts for description in verdict["lost"]}
@@ -298,9 +300,11 @@ def _run_fault_scenario(
                 node.start(30.0)
             wait_for_convergence(nodes)
             run = _ScenarioRun(scenario, links, nodes, args.seed)
-            with links.in_namespace(PHONES_NAMESPACE):
+            with links.enter_namespace(PHONES_NAMESPACE):
                 results = asyncio.run(run.run_scenario(args.seconds))
-            results["table_clean"] = all(node.run_table_check().returncode == 0 for node in nodes)
+            results["table_clean"] = all(
+                node.check_shared_table_integrity().returncode == 0 for node in nodes
+            )
         finally:
             for node in nodes:
                 node.kill_all_processes()

@@ -29,7 +29,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from loadtests.databases.mariadb import MariaDb
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import Phone
@@ -80,9 +80,9 @@ class GaleraNode(MariaDb):
             for path in (directory, *directory.rglob("*")):
                 shutil.chown(path, "mysql")
             self.os_user_options = ["--user=mysql"]
-        self.replication_address = f"{address}:{free_port()}"
-        self.snapshot_transfer_address = f"{address}:{free_port()}"
-        self.incremental_transfer_address = f"{address}:{free_port()}"
+        self.replication_address = f"{address}:{find_free_port()}"
+        self.snapshot_transfer_address = f"{address}:{find_free_port()}"
+        self.incremental_transfer_address = f"{address}:{find_free_port()}"
 
     def set_cluster_peers(self, peers: list[str]) -> None:
         """Set the peers to join at the next start; with none, bootstrap a new cluster."""
@@ -124,7 +124,7 @@ class GaleraCluster:
         self.haproxy_idle_timeout_ms = round(idle_s * 1_000)
         directory.chmod(0o755)
         self.directory = directory
-        self.haproxy_port = free_port()
+        self.haproxy_port = find_free_port()
         self.nodes: list[GaleraNode] = []
         self.haproxy_process: subprocess.Popen[bytes] | None = None
         for node_number in range(1, size + 1):

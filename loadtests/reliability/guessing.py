@@ -71,7 +71,7 @@ def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object
         server.run_command("db", "create", *config)
         for number in range(user_count // 2):
             server.run_command(
-                "db", "add-user", f"user{number}@{DOMAIN}", *config, text=_CORRECT_PASSWORD
+                "db", "add-user", f"user{number}@{DOMAIN}", *config, stdin_text=_CORRECT_PASSWORD
             )
         with server:
             address = (server.host, server.port)

@@ -370,7 +370,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         asyncio.run(storm.run())
         after = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
         audit = _audit_bindings_cdrs_dialogs(storm, directory, peer)
-        table_check = server.run_table_check()
+        table_check = server.check_shared_table_integrity()
         is_alive = (
             processes.is_process_alive(server.pid)
             and len(server.worker_pids()) == server.udp_worker_count

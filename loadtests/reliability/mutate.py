@@ -30,7 +30,7 @@ from typing import Any
 
 from loadtests.machine import processes
 from loadtests.machine.isolation import enter_private_network
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.mutations import (
     SipMessageFuzzer,
@@ -67,7 +67,7 @@ class FuzzMessageSender:
 
     def open(self) -> tuple[socket.socket, str]:
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        port = free_port()
+        port = find_free_port()
         sock.bind(("127.0.0.1", port))
         sock.connect((self.server.host, self.server.port))
         sock.setblocking(False)
@@ -173,18 +173,18 @@ def _anonymous_memory_bytes(server: Sipherd) -> int:
     )
 
 
-def run(
-    args: argparse.Namespace, directory: Path, is_isolated: bool
+def run_fuzz_test(
+    args: argparse.Namespace, directory: Path, is_in_network_namespace: bool
 ) -> tuple[dict[str, Any], bool]:
     """Run the fuzz test and return the report and whether it passed.
 
-    `is_isolated` is True in a private network namespace, where it is safe to send messages that
-    name any host.
+    `is_in_network_namespace` is True in a private network namespace, where it is safe to send
+    messages that name any host.
     """
     started_at = time.monotonic()
     with Sipherd(directory) as server:
         pids = processes.process_tree_pids(server.pid)
-        sender = FuzzMessageSender(server, args.seed, is_isolated)
+        sender = FuzzMessageSender(server, args.seed, is_in_network_namespace)
         sender.register_callee()
         sender.wait_until_batch_read()
         warmup_count = args.count // 2
@@ -206,7 +206,7 @@ def run(
         "sent": sender.sent_count,
         "heard": sender.received_count,
         "seconds": round(time.monotonic() - started_at, 1),
-        "private_network": is_isolated,
+        "private_network": is_in_network_namespace,
         "left_out": sender.skipped_message_count,
         "good_unanswered": sender.unanswered_ping_count,
         "slowest_good_s": round(sender.slowest_response_s, 3),
@@ -235,7 +235,7 @@ def main() -> int:
     if not is_isolated:
         print("no network namespace allowed: foreign hosts are left out", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="mutate-") as directory:
-        report, passed = run(args, Path(directory), is_isolated)
+        report, passed = run_fuzz_test(args, Path(directory), is_isolated)
     print(json.dumps(report))
     return 0 if passed else 1
 

@@ -127,8 +127,8 @@ class DatabaseOutageTest:
         self,
         name: str,
         seconds: float,
-        begin: Callable[[], object],
-        end: Callable[[], object],
+        start_outage: Callable[[], object],
+        end_outage: Callable[[], object],
         with_unknown_user: bool = True,
     ) -> None:
         """Cause one database outage, and check that the server's latency stays acceptable during
@@ -137,19 +137,19 @@ class DatabaseOutageTest:
         Args:
             name: The label of this outage in the results.
             seconds: The duration of the outage.
-            begin: Starts the outage.
-            end: Ends the outage.
+            start_outage: Starts the outage.
+            end_outage: Ends the outage.
             with_unknown_user: Also check that a user who is not cached gets 503.
         """
         baseline = self.measure_traffic_latency(f"before {name}", min(seconds, 10.0))
-        begin()
+        start_outage()
         deadline = time.monotonic() + seconds
         during = self.measure_traffic_latency(name, seconds)
         if with_unknown_user:
             self.check_unknown_user(name)
         time.sleep(max(0.0, deadline - time.monotonic()))
         during["pending"] = self.server.ctl("db_status")["pending"]
-        end()
+        end_outage()
         started_at = time.monotonic()
         if not self.wait_for_queued_writes():
             self.failures.append(f"{name}: not drained: {self.server.ctl('db_status')}")
@@ -216,17 +216,17 @@ class DatabaseOutageTest:
 
 
 @contextmanager
-def run_server_and_check(run: DatabaseOutageTest) -> Iterator[None]:
+def run_server_then_verify_database(outage_test: DatabaseOutageTest) -> Iterator[None]:
     """Run the server for the duration of the context. Afterwards, check that the database matches
     the server's tables and that no worker was restarted.
     """
-    with run.server:
-        wait_until(run.is_primary_database_up_to_date)
-        pids = run.server.worker_pids()
+    with outage_test.server:
+        wait_until(outage_test.is_primary_database_up_to_date)
+        pids = outage_test.server.worker_pids()
         yield
-        run.check_database_matches_server()
-        if run.server.worker_pids() != pids:
-            run.failures.append("a worker was restarted")
+        outage_test.check_database_matches_server()
+        if outage_test.server.worker_pids() != pids:
+            outage_test.failures.append("a worker was restarted")
 
 
 def _fill_database_disk(database: MariaDb) -> None:
@@ -283,14 +283,14 @@ def _measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list
         tempfile.TemporaryDirectory() as directory,
     ):
         run = DatabaseOutageTest(Path(directory), users.mariadb_server, [users.url], args.users)
-        with run_server_and_check(run):
+        with run_server_then_verify_database(run):
             _run_outages(run, args)
         spare_url = f"sqlite:///{directory}/spare.db"
         create_tables(spare_url)
         failover_run = DatabaseOutageTest(
             Path(directory), users.mariadb_server, [users.url, spare_url], args.users
         )
-        with run_server_and_check(failover_run):
+        with run_server_then_verify_database(failover_run):
             _check_database_failover(failover_run, users, args.other)
         return run.results | failover_run.results, run.failures + failover_run.failures
 

@@ -29,14 +29,14 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 from loadtests.databases.empty_databases import empty_database_factory
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.api_client import (
     API_BEARER_TOKEN,
     ApiClient,
     ApiResponse,
     build_control_section_toml,
 )
-from loadtests.nodes.api_effects import ProvisioningEffectsCheck, write_policy_and_build_settings
+from loadtests.nodes.api_effects import ProvisioningEndToEndTest, write_policy_and_build_settings
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
@@ -63,7 +63,7 @@ class OpenApiGeneratedClient(ApiClient):
         operation, model = f"{method.lower()}_{resource.singular_name}", resource.body_model
         if not segments:
             operation = f"change_{name}" if method == "PATCH" else f"list_{name}"
-            model = resource.batch_model
+            model = resource.patch_request_model
         package = importlib.import_module(_CLIENT_PACKAGE)
         models = importlib.import_module(f"{_CLIENT_PACKAGE}.models")
         module = importlib.import_module(f"{_CLIENT_PACKAGE}.api.{name}.{operation}")
@@ -133,7 +133,7 @@ def run_two_node_cluster(
     the nodes replicate the provisioned rows.
     """
     directory.mkdir()
-    api = ApiClient(free_port())
+    api = ApiClient(find_free_port())
     replication = f"provisioned = {json.dumps(urls[0] != urls[1])}\n"
     settings = [
         f'{replication}[storage]\nurls = ["{url}"]\n{write_policy_and_build_settings(directory)}'
@@ -147,22 +147,25 @@ def run_two_node_cluster(
         yield api, [first, second]
 
 
-def check_database_kind(
-    kind: str, directory: Path, args: argparse.Namespace
+def run_checks_on_database(
+    database_type: str, directory: Path, args: argparse.Namespace
 ) -> tuple[LoadTestJsonReport, bool]:
     """Run all checks on one kind of database."""
     report: LoadTestJsonReport = {}
-    with empty_database_factory(kind, directory) as create_database:
+    with empty_database_factory(database_type, directory) as create_database:
         layouts = {
             "shared": [create_database("shared")] * 2,
             "replicated": [create_database("one"), create_database("two")],
         }
         for layout, urls in layouts.items():
-            with run_two_node_cluster(directory / f"{kind}-{layout}", urls) as (api, nodes):
+            with run_two_node_cluster(directory / f"{database_type}-{layout}", urls) as (
+                api,
+                nodes,
+            ):
                 if not (directory / _CLIENT_PACKAGE).exists():
                     generate_client(api, directory)
                 client = OpenApiGeneratedClient(api.port)
-                effects = ProvisioningEffectsCheck(
+                effects = ProvisioningEndToEndTest(
                     client, [(node.host, node.port) for node in nodes]
                 )
                 effects.run()
@@ -187,7 +190,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     if not enter_private_network():
         raise NamespacesNotPermitted("creating a network namespace is not permitted")
     results = {
-        kind: check_database_kind(kind, directory, args) for kind in args.databases.split(",")
+        kind: run_checks_on_database(kind, directory, args) for kind in args.databases.split(",")
     }
     report = {kind: result for kind, (result, _) in results.items()}
     return report, all(passed for _, passed in results.values())

@@ -38,7 +38,7 @@ from loadtests.phones.traffic import (
 from loadtests.results.command import build_option_parser, run_and_report
 from loadtests.results.resource_samples import (
     ResourceSample,
-    config_revisions,
+    config_revision_by_pid,
     draw_samples,
     growth_in_second_half_of_run,
     read_statistics,
@@ -121,10 +121,10 @@ class _ReloadTestRun:
         if (applied, rejected) != ((0, 1) if is_broken else (1, 0)):
             self.problems.append(f"reload {reload_number}: {applied} taken, {rejected} refused")
         self.config_revision += applied
-        while set(config_revisions(self.server).values()) != {self.config_revision}:
+        while set(config_revision_by_pid(self.server).values()) != {self.config_revision}:
             if time.monotonic() > started_at + RELOAD_TIMEOUT_S:
                 self.problems.append(
-                    f"reload {reload_number}: editions {config_revisions(self.server)}"
+                    f"reload {reload_number}: editions {config_revision_by_pid(self.server)}"
                 )
                 return
             await asyncio.sleep(POLL_INTERVAL_S)

@@ -475,7 +475,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         sites = TwoSiteDeployment(network, directory, args.phones, users)
         try:
             sites.start()
-            with network.in_namespace(BEHIND_NAT_NAMESPACE):
+            with network.enter_namespace(BEHIND_NAT_NAMESPACE):
                 report = asyncio.run(run_phases(sites, users, args))
         finally:
             sites.stop()

@@ -24,7 +24,7 @@ from typing import Any
 
 from loadtests.machine import processes
 from loadtests.machine.isolation import enter_private_network
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Registrant
 from loadtests.phones.traffic import (
@@ -92,9 +92,12 @@ class _SoakTestRun:
         started_at = time.monotonic()
         self.traffic.spawn(self._register_without_refreshing())
         self.traffic.spawn(self._send_mutated_messages())
-        ports = ("-f", free_port(2))  # own ports, because the other generator runs concurrently
+        ports = (
+            "-f",
+            find_free_port(2),
+        )  # own ports, because the other generator runs concurrently
         self.traffic.spawn(
-            self.traffic.run_generator_until_stopped(
+            self.traffic.run_load_generator_until_stopped(
                 [("options", "-r", self.args.rate / 4, *ports)]
             )
         )
@@ -185,7 +188,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         asyncio.run(soak.run())
         bindings = compare_bindings(soak.traffic, read_contacts_by_user(server))
         statistics = server.statistics("sipherd:restarts", "sipherd:receive_drops")
-        table_check = server.run_table_check()
+        table_check = server.check_shared_table_integrity()
         is_alive = (
             processes.is_process_alive(server.pid)
             and len(server.worker_pids()) == server.udp_worker_count

@@ -637,7 +637,7 @@ def run_database_if_needed(
         return
     path = directory / "db"
     path.mkdir()
-    with network.in_namespace(PHONES_NAMESPACE):
+    with network.enter_namespace(PHONES_NAMESPACE):
         server = MariaDb(path, "--bind-address=0.0.0.0")
         server.start()
     try:
@@ -661,7 +661,7 @@ def _run_failover_event(layout: str, event: str, args: argparse.Namespace) -> di
             pair = HighAvailabilityPair(layout, network, directory, args, url)
             try:
                 pair.start()
-                with network.in_namespace(BEHIND_NAT_NAMESPACE):
+                with network.enter_namespace(BEHIND_NAT_NAMESPACE):
                     return asyncio.run(_run_event_and_observe_phones(pair, event, args.calls))
             finally:
                 if args.keep:

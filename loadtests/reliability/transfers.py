@@ -27,7 +27,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.wire import Dialog
@@ -285,14 +285,14 @@ def _actual_and_expected_final_counts(
             if calls[scenario_number] != _CDR_COUNT_BY_SCENARIO[kind]
         ],
         "ended_by_time": sum("Timeout" in cdr["reason"] for cdr in cdrs),
-        "table_faults": server.run_table_check().returncode,
+        "table_faults": server.check_shared_table_integrity().returncode,
     }
     return actual, dict.fromkeys(actual, 0) | {"records": expected, "dids": expected, "odd": []}
 
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    carrier_port = free_port()
+    carrier_port = find_free_port()
     policy = POLICY.replace("WAY", _POLICY_STATEMENT_BY_PROXY_MODE[args.way])
     media = f"{_MEDIA_SERVER_IP}:{carrier_port}" if args.music else ""
     (directory / "policy.py").write_text(policy.replace("MEDIA", media))

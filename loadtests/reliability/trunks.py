@@ -87,10 +87,10 @@ class CallAttempt(OutgoingCall):
         if final is None:
             self.record_failure("no final response")
         elif final.status == 200:
-            await self.ack_talk_and_hang_up(final)
+            await self.send_ack_then_bye(final)
         else:
             self.is_rejected = final.status == 503
-            self.ack_failure(final)
+            self.send_ack_for_failure(final)
             if not self.is_rejected:
                 self.record_failure(final.start_line)
 
@@ -141,12 +141,12 @@ class _BurstCallAttempt(CallAttempt):
         super().__init__(phone_socket, counters, rng)
         self.burst = burst
 
-    async def wait_for_talk_time(self) -> None:
+    async def sleep_for_call_duration(self) -> None:
         self.burst.count_final_response()
         await self.burst.all_responded_event.wait()
 
-    def ack_failure(self, final: ReceivedSipMessage) -> None:
-        super().ack_failure(final)
+    def send_ack_for_failure(self, final_response: ReceivedSipMessage) -> None:
+        super().send_ack_for_failure(final_response)
         self.burst.count_final_response()
 
     def record_failure(self, description: str) -> None:

@@ -97,7 +97,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         ]
         count = server.statistics("usrloc:")["usrloc:registered_users"]
         refresh_result = run_load_generator(server, "refresh", "-u", 1_000, "-w", 16, "-d", 0.5)
-        table_check = server.run_table_check()
+        table_check = server.check_shared_table_integrity()
         status = server.stop()
     finally:
         server.kill_all_processes()

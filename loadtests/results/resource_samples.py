@@ -50,7 +50,7 @@ def read_statistics(server: Sipherd, *names: str) -> dict[str, int]:
     return values
 
 
-def config_revisions(server: Sipherd) -> dict[int, int]:
+def config_revision_by_pid(server: Sipherd) -> dict[int, int]:
     """Return the configuration revision of each process except the supervisor, by PID."""
     rows = send_command(server.runtime_dir, "ps", {})["result"]["Processes"]
     return {row["PID"]: row["Edition"] for row in rows[1:]}

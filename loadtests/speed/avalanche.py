@@ -22,7 +22,7 @@ from typing import Any
 
 from loadtests.databases.subscribers import PASSWORD, create_sqlite_subscribers
 from loadtests.machine import processes
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd, parse_last_json_line
 from loadtests.phones.load_generator import compile_load_generator
 from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline
@@ -66,7 +66,7 @@ def _run_avalanche(
         "-d": args.within,
         "-a": PASSWORD,
         "-n": args.lines,
-        "-f": free_port(),
+        "-f": find_free_port(),
         "-D": server.domain,
         "-l": progress_file,
     }
@@ -129,7 +129,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
             processes.is_process_alive(server.pid)
             and len(server.worker_pids()) == server.udp_worker_count
         )
-        table_check = server.run_table_check()
+        table_check = server.check_shared_table_integrity()
     report = {
         **result,
         "within_s": args.within,

@@ -248,7 +248,7 @@ class _WatchedCall(OutgoingCall):
         self.blf_tracker.set_expected_state(self.phones[0], "confirmed")
         await super().place_call()
 
-    async def wait_for_talk_time(self) -> None:
+    async def sleep_for_call_duration(self) -> None:
         await asyncio.sleep(self.talk_s)
         for phone in self.phones:
             self.blf_tracker.set_expected_state(phone, DIALOG_STATE_OF_IDLE_PHONE)

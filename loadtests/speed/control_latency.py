@@ -19,12 +19,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
-from proxy.shm.event_ring import bucket_for_search_key
-from proxy.shm.history import EventKind, History, HistoryEvent
+from proxy.shm.event_ring import search_index_bucket
+from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
 _MAX_HEALTH_CHECK_LATENCY_MS: Final = 100.0
@@ -48,7 +48,7 @@ def _create_prefilled_event_history(path: Path, phones: int) -> None:
     """Create an event history file at `path` and fill it with made-up calls between `phones` users,
     so that history queries have a realistic amount of data to search.
     """
-    history = History.create(str(path), _EVENT_HISTORY_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(str(path), _EVENT_HISTORY_FILE_BYTES)
     now = time.time_ns() // 1_000_000 - _EVENTS_TO_PREFILL_HISTORY
     for number in range(_EVENTS_TO_PREFILL_HISTORY):
         caller, callee = (b"u%d@example.com" % (item % phones) for item in (number, number * 7))
@@ -56,13 +56,13 @@ def _create_prefilled_event_history(path: Path, phones: int) -> None:
         event = HistoryEvent(
             EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1
         )
-        history.ring_buffer.append(event.encode(), *map(bucket_for_search_key, event.search_keys))
+        history.ring_buffer.append(event.encode(), *map(search_index_bucket, event.search_keys))
     history.close()
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Register the phones, run the queries, and return the report and whether it passed."""
-    metrics_port, control_port = free_port(), free_port()
+    metrics_port, control_port = find_free_port(), find_free_port()
     settings = f'[metrics]\nlisten = "127.0.0.1:{metrics_port}"\n'
     settings += f'[control]\nhttp = "127.0.0.1:{control_port}"\n'
     settings += f"history_bytes = {_EVENT_HISTORY_FILE_BYTES}\n"

@@ -25,12 +25,12 @@ from proxy.limits.pid_controller import PidControllerState, PidGains, run_pid_st
 from proxy.limits.source_keys import parse_source_key
 from proxy.shm import rate_limit_admin
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import REQUEST_ADMITTED, RateLimitTable
 
 _OFFERED_LOAD_MULTIPLIERS = (1, 2, 10)
 _RATE_LIMIT_INTERVAL_MS = 1_000
-_RATE_LIMIT_WINDOW_SETTINGS = RateLimitTiming(
+_RATE_LIMIT_WINDOW_SETTINGS = RateLimitIntervals(
     _RATE_LIMIT_INTERVAL_MS, _RATE_LIMIT_INTERVAL_MS, 20, is_limit_per_interval_not_second=True
 )
 _RATE_LIMIT_CHECKS_TO_TIME = 200_000

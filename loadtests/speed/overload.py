@@ -129,12 +129,12 @@ class MemorySampler:
         return max(self.samples[-quarter:]) - self.samples[quarter - 1] if self.samples else 0
 
 
-def create_server(directory: Path, policy_us: int) -> Sipherd:
-    """Create a server whose policy burns `policy_us` of CPU time per request, if set."""
+def create_server(directory: Path, policy_cpu_time_us: int) -> Sipherd:
+    """Create a server whose policy burns `policy_cpu_time_us` of CPU time per request, if set."""
     settings = ""
-    if policy_us:
+    if policy_cpu_time_us:
         script = directory / "burn.py"
-        script.write_text(_CPU_BURN_POLICY.format(seconds=policy_us / 1e6))
+        script.write_text(_CPU_BURN_POLICY.format(seconds=policy_cpu_time_us / 1e6))
         settings = f"[routing]\nscript = {json.dumps(str(script))}\n"
     return Sipherd(directory, capacity=20_000, settings=settings, sheds_load=True)
 

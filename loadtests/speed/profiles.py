@@ -15,7 +15,7 @@ import time
 
 from loadtests.results.command import build_option_parser
 from proxy.errors import LockTimeout
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 
 _DIALOG_PROFILE_SIZES = (10, 1_000, 20_000)
 _TIMED_OPERATION_COUNT = 5_000
@@ -28,7 +28,7 @@ def _make_dialog_id(number: int) -> bytes:
 
 
 def _try_adding_calls_to_profiles(
-    table: ProfileTable, process_index: int, rounds: int, joins_per_round: int, cap: int
+    table: DialogProfileTable, process_index: int, rounds: int, joins_per_round: int, cap: int
 ) -> int:
     """Try to add `joins_per_round` calls to a dialog profile that is limited to `cap` calls. Repeat
     this `rounds` times, each with a new profile key, and return the number of lock timeouts.
@@ -51,7 +51,7 @@ def _race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
     """Let several processes join a dialog profile concurrently; return True if every round admitted
     exactly `cap` calls.
     """
-    table = ProfileTable.create(None, 2 * rounds, 4 * rounds * cap)
+    table = DialogProfileTable.create(None, 2 * rounds, 4 * rounds * cap)
     joins_per_round = 10 * cap // workers
     children = []
     for index in range(workers):
@@ -76,7 +76,7 @@ def _describe_profile_costs(size: int) -> str:
     """Measure and describe how many nanoseconds it takes to join, count and leave a dialog profile
     that holds `size` calls.
     """
-    table = ProfileTable.create(None, 64, 4 * size)
+    table = DialogProfileTable.create(None, 64, 4 * size)
     for number in range(size):
         table.add_dialog_within_limit(b"all\0", _make_dialog_id(number), 1, 0, _FIXED_TIMESTAMP)
     dialog_ids = [
@@ -90,7 +90,7 @@ def _describe_profile_costs(size: int) -> str:
         table.member_count(b"all\0", _FIXED_TIMESTAMP)
     counted_ns = time.perf_counter_ns()
     for dialog_id in dialog_ids:
-        table.remove_member(b"all\0", dialog_id, _FIXED_TIMESTAMP)
+        table.remove_dialog_from_profile(b"all\0", dialog_id, _FIXED_TIMESTAMP)
     left_ns = time.perf_counter_ns()
     count = len(dialog_ids)
     return (

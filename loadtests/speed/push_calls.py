@@ -24,7 +24,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from loadtests.machine import processes
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.agents import Callee, OutgoingCall, TrafficCounters
 from loadtests.phones.load_generator import compile_load_generator, run_load_generator
@@ -219,7 +219,7 @@ def memory_kb(server: Sipherd) -> dict[str, int]:
 def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     compile_load_generator()
-    service_port, port = free_port(), free_port()
+    service_port, port = find_free_port(), find_free_port()
     streams = {"tcp": [f"127.0.0.1:{port}"]}
     settings = SETTINGS.format(service_port)
     suspended_apps = [f"asleep{number}" for number in range(args.phones)]

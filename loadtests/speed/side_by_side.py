@@ -128,7 +128,9 @@ class ServerComparisonRun:
         self, directory: Path, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
         sizes = (self.args.phones, self.args.phones // 10)
-        deployments = [capacity.start_with_full_tables(size, directory, cleanup) for size in sizes]
+        deployments = [
+            capacity.start_server_filled_to_capacity(size, directory, cleanup) for size in sizes
+        ]
         # for the transactions of the established calls
         time.sleep(SipherdDeployment.state_cleanup_wait_s)
         title = "Provider: call by least-cost routing, full tables"

@@ -117,7 +117,7 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
                 node.start(30.0)
             wait_for_convergence(nodes)
             nodes[0].host = "127.0.0.1"  # the generator runs in this node's namespace
-            with links.in_namespace(1):
+            with links.enter_namespace(1):
                 return _measure_peer_outage(links, nodes, args)
         finally:
             for node in nodes:

@@ -29,7 +29,7 @@ from sqlalchemy import text
 from sqlalchemy.engine import make_url
 
 from loadtests.databases.mariadb import MariaDb
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.machine.processes import tree_cpu_seconds
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
@@ -86,7 +86,7 @@ def _run_register_load(
         "-w",
         window,
         "-f",
-        free_port(),
+        find_free_port(),
     ]
     process = subprocess.run([str(word) for word in command], capture_output=True, check=False)
     return dict(json.loads(process.stdout))

@@ -71,7 +71,9 @@ def _summarize_cpu_comparison(costs: list[tuple[float, float]]) -> dict[str, Any
     }
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
+def compare_cpu_time_of_versions(
+    args: argparse.Namespace, directory: Path
+) -> tuple[dict[str, Any], bool]:
     """Compare the CPU time of this sipherd version with another; return the report and whether it
     passed. Both servers are restarted several times, to vary their memory layout.
     """
@@ -102,4 +104,4 @@ if __name__ == "__main__":
     parser.add_argument(
         "--rows", default="options,refresh,call", help="comma-separated benchmark cases"
     )
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_and_report(compare_cpu_time_of_versions, parser.parse_args()))

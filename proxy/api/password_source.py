@@ -34,7 +34,7 @@ PasswordSourceHandler = Callable[[Any, bytes, bytes], Coroutine[Any, Any, str | 
 
 
 @dataclass(slots=True)
-class PasswordResult:
+class PasswordLookupResult:
     """The password that the policy's password source returned, formatted like the result of a
     `subscriber` table query.
     """
@@ -50,27 +50,27 @@ class PolicyPasswordSource:
         self._worker = worker
         self._send_storage_query = send_storage_query
 
-    def send_user_query(
-        self, kind: bytes, fields: list[ColumnValue], pending: AsyncOperation
+    def send_subscriber_query(
+        self, query_type: bytes, query_parameters: list[ColumnValue], operation: AsyncOperation
     ) -> None:
         """Send a user query to the policy's `@password_source` handler or to the database.
 
-        The handler, if the policy has one, gets only the queries for passwords. `kind` names the
-        query, `fields` are its parameters, and `pending` receives the result.
+        The handler, if the policy has one, gets only the queries for passwords. `query_type` names
+        the query, `query_parameters` are its parameters, and `operation` receives the result.
         """
         find_password: PasswordSourceHandler | None = self._worker.features[
             PolicyServices
         ].find_password
         if (
             find_password is None
-            or kind != SUBSCRIBER_QUERY_KIND
-            or not isinstance(pending, PendingUserQuery)
+            or query_type != SUBSCRIBER_QUERY_KIND
+            or not isinstance(operation, PendingUserQuery)
         ):
-            self._send_storage_query(kind, fields, pending)
+            self._send_storage_query(query_type, query_parameters, operation)
         elif self._worker.pending_policy_operations.try_add_with_timeout(
-            pending, USER_DB_LOOKUP_TIMEOUT_SECONDS, self._worker.now
+            operation, USER_DB_LOOKUP_TIMEOUT_SECONDS, self._worker.now
         ):
-            PasswordLookup(self._worker, find_password, pending).start_lookup()
+            PasswordLookup(self._worker, find_password, operation).start_lookup()
 
 
 class PasswordLookup(PolicyBackgroundTask):
@@ -100,7 +100,7 @@ class PasswordLookup(PolicyBackgroundTask):
         query = self._subscriber_query
         password = await self._password_source_handler(self, query.username, query.realm)
         self._pending_query.finish(
-            PasswordResult(QueryStatus.ANSWERED, build_subscriber_rows(query, password))
+            PasswordLookupResult(QueryStatus.ANSWERED, build_subscriber_rows(query, password))
         )
 
     def on_policy_error(self, error: BaseException) -> None:
@@ -108,10 +108,12 @@ class PasswordLookup(PolicyBackgroundTask):
         super().on_policy_error(error)
         is_unavailable = type(error) is LookupError or isinstance(error, OSError)
         self._pending_query.finish(
-            PasswordResult(QueryStatus.UNAVAILABLE if is_unavailable else QueryStatus.FAILED, [])
+            PasswordLookupResult(
+                QueryStatus.UNAVAILABLE if is_unavailable else QueryStatus.FAILED, []
+            )
         )
 
-    def log_context(self) -> dict[str, object]:
+    def extra_log_fields(self) -> dict[str, object]:
         """Return the fields that mark a log line as coming from the policy's password handler."""
         return {"work": "find_password"}
 

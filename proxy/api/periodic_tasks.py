@@ -72,17 +72,17 @@ class PeriodicJobRun(PolicyBackgroundTask):
         # This reference keeps the policy loaded if a reload replaces it meanwhile.
         self._reference_keeping_policy_loaded = job.__globals__.get("on_request")
 
-    def resume(self, pending: AsyncOperation) -> None:
-        """Continue the periodic job after the operation `pending` has completed.
+    def resume(self, operation: AsyncOperation) -> None:
+        """Continue the periodic job after the operation `operation` has completed.
 
         A job may start only a limited number of operations in a row without awaiting one. If the
-        job was awaiting `pending`, counting toward that limit starts again.
+        job was awaiting `operation`, counting toward that limit starts again.
         """
-        if pending is self.awaited_operation:
+        if operation is self.awaited_operation:
             self._async_operations_before_resume = self.operation_count
-        super().resume(pending)
+        super().resume(operation)
 
-    def count_async_operation(self) -> None:
+    def enforce_async_operation_limit(self) -> None:
         """Count an asynchronous operation (request, lookup or sleep) that a periodic job starts.
         Raise RuntimeError if the job starts too many without waiting for any.
 
@@ -108,6 +108,6 @@ class PeriodicJobRun(PolicyBackgroundTask):
         super().on_policy_error(error)
         self._on_finished()
 
-    def log_context(self) -> dict[str, object]:
+    def extra_log_fields(self) -> dict[str, object]:
         """Return the job's name as a context field for log lines."""
         return {"work": self._job_name}

@@ -43,7 +43,7 @@ class PolicyEventHandlers:
         for handler in self._handlers_by_event.get(orjson.loads(message)["type"], ()):
             handler_run = RunningEventHandler(self._worker, handler.__name__)
             # each handler may change its copy
-            handler_run.start_with_argument(handler, orjson.loads(message))
+            handler_run.start_handler_with_argument(handler, orjson.loads(message))
 
 
 class RunningEventHandler(PolicyBackgroundTask):
@@ -53,10 +53,10 @@ class RunningEventHandler(PolicyBackgroundTask):
         super().__init__(worker)
         self._handler_name = name
 
-    def start_with_argument(self, handler: TaskHandler, argument: object) -> None:
+    def start_handler_with_argument(self, handler: TaskHandler, argument: object) -> None:
         """Start the coroutine `handler(server, argument)`, such as an `on_event` handler."""
         self.start(lambda task: handler(task, argument))
 
-    def log_context(self) -> dict[str, object]:
+    def extra_log_fields(self) -> dict[str, object]:
         """Return the handler's name as a context field for log lines."""
         return {"work": self._handler_name}

@@ -10,20 +10,20 @@ from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.async_operations cimport AsyncOperation
-from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
+from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, proxy_authorization_realm
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.auth.address_groups cimport AddressGroups
 from proxy.features.auth.authentication cimport Authentication, challenge_for_credentials
 from proxy.features.auth.sender cimport needs_authentication, record_billing_account
 from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile, remove_from_profile
-from proxy.core.relay_outcome cimport RelayOutcome
+from proxy.core.relay_future cimport RelayFuture
 from proxy.core.request cimport ServerRequest
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
 from proxy.features.gateways.gateway_sets cimport find_source_gateway
 from proxy.features.policy_tools.ratelimit cimport check_rate_limit
 from proxy.sip.address cimport Address
-from proxy.sip.grammar cimport as_bytes, as_text
+from proxy.sip.grammar cimport as_bytes, ensure_str
 from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
@@ -68,5 +68,7 @@ cdef AuthorizeAwaitable _make_authorize_awaitable(
     Request request, bytes realm, object www, bint check_user
 )
 @cython.locals(is_register=bint, as_registrar=bint, user=User)
-cpdef object try_authenticate_fast(Request request, bytes realm, object www, bint check_user)
+cpdef object try_authenticate_fast(
+    Request request, bytes realm, object use_401_challenge, bint check_user
+)
 cpdef bint has_identity_headers(Message message) except -1

@@ -22,11 +22,11 @@ from proxy.core.header_changes import change_body, validate_header_value
 from proxy.core.policy_usage import (
     RECORDED_MISSING_AWAITS,
     MissingAwaitDetector,
-    with_str_arguments_encoded,
+    wrap_to_encode_str_arguments,
 )
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
-from proxy.core.proxy_request import ProxyRequest, make_request_billed_to_user
-from proxy.core.relay_outcome import RelayOutcome
+from proxy.core.proxy_request import ProxyRequest, create_invite_on_behalf_of_user
+from proxy.core.relay_future import RelayFuture
 from proxy.core.runner import StrOrBytes
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
@@ -44,7 +44,11 @@ from proxy.features.auth.address_groups import AddressGroups, AddressRow, source
 from proxy.features.auth.authentication import Authentication, challenge_for_credentials
 from proxy.features.auth.sender import authenticate, needs_authentication, record_billing_account
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
-from proxy.features.b2bua.parking import park, redirect_on_hang_up, retrieve_parked_call
+from proxy.features.b2bua.parking import (
+    park,
+    retrieve_parked_call,
+    transfer_caller_when_callee_hangs_up,
+)
 from proxy.features.b2bua.refer_handler import accept_refer
 from proxy.features.b2bua.remote_party import InDialogRequestRecipient
 from proxy.features.blf.subscribe import handle_blf_subscribe
@@ -61,7 +65,7 @@ from proxy.features.media.anchor_options import CallerAndCalleeRelayInterfaces, 
 from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.path.edge_proxy import add_path
 from proxy.features.pickup.call_pickup import pick_up
-from proxy.features.policy_tools.auto_answer import remove_auto_answer
+from proxy.features.policy_tools.auto_answer import remove_auto_answer_headers
 from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.features.stir_shaken.feature import attest, verify_caller
@@ -78,7 +82,7 @@ from proxy.limits.counters import REGISTERS_ACCEPTED, REGISTERS_REJECTED
 from proxy.registrar.registration import is_behind_nat
 from proxy.registrar.save import RegisterResult
 from proxy.sip.address import Address
-from proxy.sip.grammar import as_bytes, as_text
+from proxy.sip.grammar import as_bytes, ensure_str
 from proxy.sip.header_ids import (
     AUTHORIZATION,
     FROM,
@@ -120,7 +124,7 @@ for owner, name in (
     (NameAddr, "param"),
     (Uri, "param"),
 ):
-    put_method(owner, name, with_str_arguments_encoded(getattr(owner, name)))
+    put_method(owner, name, wrap_to_encode_str_arguments(getattr(owner, name)))
 
 
 class Request(ProxyRequest, Server):
@@ -197,7 +201,7 @@ class Request(ProxyRequest, Server):
         if self.forwarded_by is not None:
             return None
         groups: AddressGroups = self.worker.features[AddressGroups]
-        return groups.find_source_entry(group, self.source, as_text(pattern))
+        return groups.find_source_entry(group, self.source, ensure_str(pattern))
 
     @property
     def source_group(self) -> int:
@@ -235,7 +239,7 @@ class Request(ProxyRequest, Server):
 
         Emergency calls always pass.
         """
-        if check_rate_limit(self.worker, as_text(name), limit, algorithm) or self.is_emergency:
+        if check_rate_limit(self.worker, ensure_str(name), limit, algorithm) or self.is_emergency:
             return True
         self.rejected_by = REJECTED_BY_RATE_LIMIT + as_bytes(name)
         return False
@@ -358,7 +362,7 @@ class Request(ProxyRequest, Server):
 
     def on_hang_up(self, uri: StrOrBytes) -> None:
         """Connect the caller to `uri` when the callee hangs up; call before `relay`."""
-        redirect_on_hang_up(self, as_bytes(uri))
+        transfer_caller_when_callee_hangs_up(self, as_bytes(uri))
 
     def fetch(self, place: StrOrBytes, strangers: bool = False) -> Awaitable[bool]:
         """Connect this INVITE to the call that is parked in the slot named `place` (unpark).
@@ -425,12 +429,12 @@ class Request(ProxyRequest, Server):
         if transfer is None:
             return None
         transferee_address = self.source, self.listener
-        call = make_request_billed_to_user(
+        call = create_invite_on_behalf_of_user(
             self.worker, transfer.invite_to_target, *transferee_address, transfer.billed_user
         )
         if transfer.billed_user is not None:
             call.forwarding.uri_from_3xx_or_refer = transfer.invite_to_target.request_uri
-        await transfer.continue_policy_with_invite(self, call)
+        await transfer.route_target_invite_through_policy(self, call)
         assert isinstance(call, Request)
         return call
 
@@ -458,7 +462,7 @@ class Request(ProxyRequest, Server):
         Return False if the call stays unsigned because the caller or the callee has no telephone
         number.
         """
-        return attest(self, as_text(level), None if origid is None else as_text(origid))
+        return attest(self, ensure_str(level), None if origid is None else ensure_str(origid))
 
     def verify_caller(self) -> Awaitable[Verdict]:
         """Verify an initial INVITE with STIR/SHAKEN and set `verstat`; await it for the `Verdict`.
@@ -476,7 +480,7 @@ class Request(ProxyRequest, Server):
 
     def remove_auto_answer(self) -> int:
         """Remove auto-answer (intercom) hints; return the number of header lines affected."""
-        return remove_auto_answer(self.forwarding.header_changes())
+        return remove_auto_answer_headers(self.forwarding.header_changes())
 
     def remove_header(self, name: StrOrBytes) -> int:
         """Remove all lines of a header from the forwarded request; return how many there were."""
@@ -620,13 +624,13 @@ class Request(ProxyRequest, Server):
         if result.status:
             is_accepted = result.status < 300
             if self.source.flow and is_accepted and worker.open_connection_tables is not None:
-                worker.open_connection_tables.mark_registered(self.source.flow)
+                worker.open_connection_tables.mark_flow_as_used_by_registration(self.source.flow)
             worker.counters.add(REGISTERS_ACCEPTED if is_accepted else REGISTERS_REJECTED, 1)
         return result
 
     def follow(
-        self, outcome: RelayOutcome | GatewayResult, at_most: int = 5
-    ) -> Awaitable[RelayOutcome | GatewayResult]:
+        self, outcome: RelayFuture | GatewayResult, at_most: int = 5
+    ) -> Awaitable[RelayFuture | GatewayResult]:
         """Follow a phone's 3xx redirect; await it to get the new outcome.
 
         The policy's `on_request` handler decides whether the redirecting user may call the new URI.
@@ -645,7 +649,7 @@ class Request(ProxyRequest, Server):
         uri_number = self.worker.emergency_call_matcher.dialled_number(
             parse_uri(self.forwarding.request_uri)
         )
-        dialled_number = as_text(number) or uri_number.decode("utf-8", "replace")
+        dialled_number = ensure_str(number) or uri_number.decode("utf-8", "replace")
         caller = parse_uri(self.message.from_uri)
         return find_routes(self.worker, dialled_number, caller, group)
 
@@ -674,9 +678,9 @@ class Request(ProxyRequest, Server):
             silence: Seconds to wait for any response from a gateway.
             resource: A load_balancer resource. If given, only its limits count.
         """
-        destination = as_text(gateways) if isinstance(gateways, bytes) else gateways
+        destination = ensure_str(gateways) if isinstance(gateways, bytes) else gateways
         return relay_to(
-            self, destination, key, at_most, try_next, timeout, silence, as_text(resource)
+            self, destination, key, at_most, try_next, timeout, silence, ensure_str(resource)
         )
 
     def _change_name_addr(
@@ -740,8 +744,8 @@ class AuthorizeAwaitable:
 
 
 def follow_if_redirected(
-    request: Request, outcome: RelayOutcome | GatewayResult, max_redirects: int
-) -> AsyncOperation | Coroutine[Any, Any, RelayOutcome | GatewayResult]:
+    request: Request, outcome: RelayFuture | GatewayResult, max_redirects: int
+) -> AsyncOperation | Coroutine[Any, Any, RelayFuture | GatewayResult]:
     """Return an awaitable that follows the redirect if `outcome` is a 3xx response.
 
     Any other `outcome` is passed through. For a 2xx the awaitable is already complete, which saves
@@ -764,7 +768,7 @@ def has_identity_headers(message: Message) -> bool:
 
 
 def try_authenticate_fast(
-    request: Request, realm: bytes | None, www: bool | None, check_user: bool
+    request: Request, realm: bytes | None, use_401_challenge: bool | None, check_user: bool
 ) -> Any:
     """Try to check a request's digest credentials at once, without a database lookup.
 
@@ -777,7 +781,7 @@ def try_authenticate_fast(
     if auth is None or request.forwarded_by is not None:
         return NotImplemented
     is_register = request.method == "REGISTER"
-    as_registrar = is_register if www is None else bool(www)
+    as_registrar = is_register if use_401_challenge is None else bool(use_401_challenge)
     if not request.message.has(AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION):
         challenge_for_credentials(request, auth, realm, as_registrar, check_user)
         return None

@@ -1,4 +1,4 @@
 from proxy.features.home_nodes.forwarding cimport filter_reachable_bindings
 from proxy.features.policy_tools.ratelimit cimport check_rate_limit
-from proxy.sip.grammar cimport as_bytes, as_text
+from proxy.sip.grammar cimport as_bytes, ensure_str
 from proxy.sip.uri cimport parse_uri

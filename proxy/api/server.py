@@ -26,18 +26,18 @@ from proxy.features.lookups.sql_query import (
     SqlParameterValue,
     SqlResult,
 )
-from proxy.features.policy_tools.dialplan import Translation
+from proxy.features.policy_tools.dialplan import NumberTranslationResult
 from proxy.features.policy_tools.ratelimit import check_rate_limit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.uac.policy_requests import (
+    OutgoingRequestParameters,
+    OutgoingRequestResult,
     PolicyRequestSender,
-    PolicyRequestSpec,
-    SendResult,
     validate_request_spec,
 )
 from proxy.registrar.lookup import Target
 from proxy.script_tables.table import ScriptTable
-from proxy.sip.grammar import as_bytes, as_text
+from proxy.sip.grammar import as_bytes, ensure_str
 from proxy.sip.uri import parse_uri
 
 MAX_JOB_INTERVAL_S = 2_592_000  # longest interval of a periodic job: 30 days
@@ -80,7 +80,7 @@ class Server(_Runner):
     def log(self, event: str, level: str = "info", **fields: object) -> None:
         """Write a log line; `event` is a constant phrase, and `fields` has the variable data."""
         if self._is_logged(level):
-            getattr(self.worker.log, level)(event, **{**self.log_context(), **fields})
+            getattr(self.worker.log, level)(event, **{**self.extra_log_fields(), **fields})
 
     def _is_logged(self, level: str) -> bool:
         """Return True if lines of `level` are logged; raise ValueError if it is unknown."""
@@ -95,7 +95,7 @@ class Server(_Runner):
     def http_get(self, url: StrOrBytes, timeout: float = 1.0) -> Awaitable[HttpResult]:
         """Send an HTTP GET; await it for the `HttpResult`."""
         return MissingAwaitDetector(
-            "http_get", self._start_http_lookup(as_text(url), None, "", timeout)
+            "http_get", self._start_http_lookup(ensure_str(url), None, "", timeout)
         )
 
     def http_post(
@@ -106,7 +106,9 @@ class Server(_Runner):
         content_type: StrOrBytes = "application/json",
     ) -> Awaitable[HttpResult]:
         """Send an HTTP POST; await it for the `HttpResult`."""
-        return self._start_http_lookup(as_text(url), as_bytes(body), as_text(content_type), timeout)
+        return self._start_http_lookup(
+            ensure_str(url), as_bytes(body), ensure_str(content_type), timeout
+        )
 
     def _start_http_lookup(
         self, url: str, body: bytes | None, content_type: str, timeout: float
@@ -114,7 +116,7 @@ class Server(_Runner):
         validate_http_request(url, body, content_type)
         if body is not None:
             self.ensure_worker_owns_request()
-        self.count_async_operation()
+        self.enforce_async_operation_limit()
         worker = self.worker
         if HttpLookupClient not in worker.features:
             lookup = HttpLookup()
@@ -144,9 +146,9 @@ class Server(_Runner):
     ) -> Awaitable[SqlResult]:
         if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
-        self.count_async_operation()
+        self.enforce_async_operation_limit()
         sql_client = self.worker.features[PolicySqlClient]
-        pending = sql_client.start_query(as_text(statement), values, timeout, is_typed)
+        pending = sql_client.start_query(ensure_str(statement), values, timeout, is_typed)
         return MissingAwaitDetector("sql_query", pending)
 
     def sql_execute(
@@ -159,9 +161,9 @@ class Server(_Runner):
         if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
         self.ensure_worker_owns_request()
-        self.count_async_operation()
+        self.enforce_async_operation_limit()
         pending: AsyncOperation = self.worker.features[PolicySqlClient].start_write(
-            as_text(statement), values, timeout
+            ensure_str(statement), values, timeout
         )
         return pending
 
@@ -171,18 +173,18 @@ class Server(_Runner):
         """Check the rate limit called `name` (an OpenSIPS pipe). If this use is within the limit,
         count it and return True. `limit` and `algorithm` override the configured values.
         """
-        return check_rate_limit(self.worker, as_text(name), limit, algorithm)
+        return check_rate_limit(self.worker, ensure_str(name), limit, algorithm)
 
     def table(self, name: StrOrBytes) -> ScriptTable:
         """Return the key-value table [tables.NAME], which all workers and nodes share."""
         try:
             return (
                 self.worker.features[PolicyServices]
-                .tables[as_text(name)]
+                .tables[ensure_str(name)]
                 .with_write_hook(self.ensure_worker_owns_request)
             )
         except KeyError:
-            raise ValueError(f"there is no [tables.{as_text(name)}]") from None
+            raise ValueError(f"there is no [tables.{ensure_str(name)}]") from None
 
     def ban(self, address: StrOrBytes, seconds: float) -> bool:
         """Make all cluster nodes drop the traffic from an IP address for `seconds`. Return False,
@@ -191,7 +193,7 @@ class Server(_Runner):
         bans = self.worker.features[PolicyServices].bans
         if bans is None:
             raise RuntimeError("ban() needs [flood] enabled = true")
-        return bans.ban(as_text(address), seconds)
+        return bans.ban(ensure_str(address), seconds)
 
     def send_request(
         self,
@@ -204,8 +206,8 @@ class Server(_Runner):
         to_uri: bytes = b"",
         next_hop: bytes = b"",
         timeout: float = 32.0,
-    ) -> Awaitable[SendResult]:
-        """Send an out-of-dialog request; await it for the `SendResult`.
+    ) -> Awaitable[OutgoingRequestResult]:
+        """Send an out-of-dialog request; await it for the `OutgoingRequestResult`.
 
         A request for a local user goes to all registered contacts. `headers` are complete lines,
         including CRLF. `caller` is the From URI, by default this server's.
@@ -215,22 +217,24 @@ class Server(_Runner):
             if caller is None
             else as_bytes(caller)
         )
-        spec = PolicyRequestSpec(
+        spec = OutgoingRequestParameters(
             method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body), to_uri, next_hop
         )
         validate_request_spec(spec)
         self.ensure_worker_owns_request()
         # An ACK has its INVITE's ID, and the policy runs again for each of its retransmissions.
         is_ack = getattr(self, "method", "") == "ACK"
-        run_id = PolicyRunner.policy_invocation_id(self) if is_ack else self.policy_invocation_id()
+        run_id = (
+            PolicyRunner.retransmission_safe_id(self) if is_ack else self.retransmission_safe_id()
+        )
         request_sender = PolicyRequestSender(
             self.worker, spec, b"%d %b" % (self.operation_count, run_id)
         )
-        self.start_pending_timeout(request_sender, timeout)
+        self.start_operation_timeout(request_sender, timeout)
         request_sender.send()
         return request_sender
 
-    def translate(self, number: StrOrBytes, plan: int = 1) -> Translation | None:
+    def translate(self, number: StrOrBytes, plan: int = 1) -> NumberTranslationResult | None:
         """Rewrite a phone number with the rules of the `dialplan` table whose `dpid` column equals
         `plan`. Return None if no rule matches.
         """
@@ -246,9 +250,9 @@ class Server(_Runner):
         if custom_counters is None:
             raise RuntimeError("this node has no custom counters")
         try:
-            custom_counters.count(as_text(name), by)
+            custom_counters.increment(ensure_str(name), by)
         except KeyError:
-            raise ValueError(f"[metrics] counters has no {as_text(name)}") from None
+            raise ValueError(f"[metrics] counters has no {ensure_str(name)}") from None
 
     def profile_size(self, name: StrOrBytes, value: StrOrBytes = "") -> int:
         """Return the number of calls that are counted in the dialog profile `name` under `value`.

@@ -14,7 +14,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.path.edge_proxy import EdgeProxy
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.toll_fraud.guard import TollFraudGuard
-from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.registrar.rules import RegistrarRules
 from proxy.shm.location_table import LocationTable
@@ -23,11 +23,11 @@ from proxy.transaction.layer import TransactionLayer
 
 
 def create_worker_context(
-    layer: TransactionLayer,
+    transaction_layer: TransactionLayer,
     signer: BranchAndRouteSigner,
-    identity: ServerIdentity,
+    server_identity: ServerIdentity,
     location: LocationTable,
-    rules: RegistrarRules,
+    registrar_settings: RegistrarRules,
     counters: Counters,
     log: EventLog,
     resolve: NextHopResolver,
@@ -35,15 +35,25 @@ def create_worker_context(
 ) -> WorkerContext:
     """Create a worker's `WorkerContext` with only the features that are always enabled.
 
-    The calling code then adds the configured features. `layer` is the transaction layer, `rules`
-    are the registrar's settings, and `timer_c` is Timer C (RFC 3261 §16.6).
+    The calling code then adds the configured features. `transaction_layer` is the transaction
+    layer, `registrar_settings` are the registrar's settings, and `timer_c` is Timer C (RFC 3261
+    §16.6).
     """
     worker = WorkerContext(
-        layer, signer, identity, location, rules, counters, log, resolve, timer_c, Request
+        transaction_layer,
+        signer,
+        server_identity,
+        location,
+        registrar_settings,
+        counters,
+        log,
+        resolve,
+        timer_c,
+        Request,
     )
     worker.features[PolicyServices] = PolicyServices()
     groups = worker.features[AddressGroups] = AddressGroups()
-    protected = worker.features[ProtectedAddresses] = ProtectedAddresses(groups)
+    protected = worker.features[GatewayAndTrustedAddresses] = GatewayAndTrustedAddresses(groups)
     worker.features[TollFraudGuard] = TollFraudGuard(protected)
     worker.features[TopologyHiding] = TopologyHiding(worker)
     worker.features[EdgeProxy] = EdgeProxy()

@@ -311,7 +311,7 @@ class AntiEntropy:
                 link.receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
                 return
             snapshot.changed_record_count += applied - 1
-            snapshot.accept_frame(frame.sequence, records, now)
+            snapshot.add_frame_if_in_order(frame.sequence, records, now)
         snapshot.is_ack_pending = True
         snapshot.has_missing_frames |= frame.sequence > snapshot.next_frame_number
 
@@ -546,7 +546,7 @@ class AntiEntropy:
             link, FrameKind.SNAPSHOT_END, snapshot.next_frame_number, snapshot.end_message.encode()
         )
 
-    def count_snapshots_to_serve(self, now: int) -> int:
+    def count_peers_awaiting_snapshot(self, now: int) -> int:
         """Return how many peers are receiving or waiting for a snapshot of this node's data.
 
         Nodes announce this count so that a joining node can copy the data from the least busy one.

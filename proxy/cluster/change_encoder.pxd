@@ -26,9 +26,9 @@ cdef class ChangeEncoder:
     cdef bytes _current_record_key
     cdef unsigned long long _current_key_hash
 
-    cpdef begin_collecting_changes(self, long long backlog_position)
-    cpdef int select_record_to_encode(self, unsigned int table, bytes key) except -1
-    @cython.locals(codec=RecordCodec, static_hash="unsigned long long", change_kind=int)
+    cpdef begin_change_batch(self, long long backlog_position)
+    cpdef int set_current_record(self, unsigned int table, bytes key) except -1
+    @cython.locals(codec=RecordCodec, static_fields_hash="unsigned long long", change_kind=int)
     cpdef int add_record_if_changed(self, bytes body) except -1
     cdef int _append_change(self, bytes body) except -1
     cpdef bytes finish_collecting_changes(self)

@@ -61,7 +61,7 @@ class ChangeEncoder:
         self._current_record_key = b""
         self._current_key_hash = 0
 
-    def begin_collecting_changes(self, backlog_position: int) -> None:
+    def begin_change_batch(self, backlog_position: int) -> None:
         """Start collecting the local changes of one event loop iteration.
 
         `backlog_position` is the position in the replication backlog that the first change will
@@ -73,7 +73,7 @@ class ChangeEncoder:
         self.backlog_position_of_first_change = backlog_position
         self._open_batch()
 
-    def select_record_to_encode(self, table: int, key: bytes) -> int:
+    def set_current_record(self, table: int, key: bytes) -> int:
         """Set the table and key of the record that `add_record_if_changed` will encode next.
 
         This is a separate step for speed: the record's previous content hash is prefetched into the
@@ -84,13 +84,13 @@ class ChangeEncoder:
             self._current_table_id = table
         self._current_record_key = key
         self._current_key_hash = hash_bytes(key, table)
-        self.anti_entropy_digests.prefetch_fingerprint(self._current_key_hash)
+        self.anti_entropy_digests.prefetch_record_hash_into_cpu_cache(self._current_key_hash)
         return 0
 
     def add_record_if_changed(self, body: bytes | None) -> int:
         """Add a record to the batch for the peers if its content has changed.
 
-        Call `select_record_to_encode` first to set the table and key. `body` is the record's
+        Call `set_current_record` first to set the table and key. `body` is the record's
         current content, or None if the record no longer exists.
 
         The checksum by which nodes compare the record is always updated. Expiry is not replicated,
@@ -99,20 +99,22 @@ class ChangeEncoder:
         codec = self._current_table_codec
         assert codec is not None
         if body is None:
-            self.anti_entropy_digests.update_record_by_key_hash(self._current_key_hash, 0, 0, 0)
+            self.anti_entropy_digests.update_record_hashes_by_key_hash(
+                self._current_key_hash, 0, 0, 0
+            )
             return 0
-        codec.compute_hashes_for_sync_check(body)
-        static_hash = codec.hash_part_unchanged_by_refresh(body)
-        change_kind = self.anti_entropy_digests.update_record_by_key_hash(
+        codec.compute_anti_entropy_checksums(body)
+        static_fields_hash = codec.hash_static_fields(body)
+        change_kind = self.anti_entropy_digests.update_record_hashes_by_key_hash(
             self._current_key_hash,
             codec.live_data_fingerprint,
             codec.tombstone_fingerprint,
-            static_hash,
+            static_fields_hash,
         )
         if change_kind == _UPDATE_RESULT_DELTA_SUFFICES:
             # count it before the batch can be closed
             self._delta_record_count += self._current_table_id not in self.unreplicated_table_ids
-            self._append_change(codec.encode_delta(body, static_hash))
+            self._append_change(codec.encode_delta(body, static_fields_hash))
         elif change_kind:
             self._append_change(body)
         return 0

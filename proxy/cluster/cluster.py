@@ -17,12 +17,12 @@ from dataclasses import replace
 
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster_outbox import ClusterOutbox
-from proxy.cluster.counts import ClusterWideCounts
+from proxy.cluster.counts import ClusterCallAndRateCounts
 from proxy.cluster.frames import ClusterFrame, decode_frame
 from proxy.cluster.link import PeerLink, ReplicationLinkEvent, ReplicationLinkState
 from proxy.cluster.membership import Membership
-from proxy.cluster.messages import ClusterHeartbeat, FrameKind, ProfileAndRateCountsReport
-from proxy.cluster.quotas import ChannelCounters, QuotaCoordinator
+from proxy.cluster.messages import CallAndRateCountsMessage, ClusterHeartbeat, FrameKind
+from proxy.cluster.quotas import GatewayCallCounters, QuotaCoordinator
 from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.sharing_tags import SharingTags
@@ -57,7 +57,7 @@ class Cluster:
         clock: HybridClock,
         epoch: int,
         has_complete_copy: bool = False,
-        channel_counters: ChannelCounters | None = None,
+        channel_counters: GatewayCallCounters | None = None,
     ) -> None:
         timers = settings.timers
         self.settings = settings
@@ -72,7 +72,9 @@ class Cluster:
             p: PeerLink(p, timers, settings.send_window_frames) for p in sorted(settings.peers)
         }
         self.sharing_tags = SharingTags(settings.node, settings.tags, settings.max_clock_lead_ms)
-        self.profile_and_rate_limit_counts = ClusterWideCounts(timers.received_limit_count_ttl_ms)
+        self.profile_and_rate_limit_counts = ClusterCallAndRateCounts(
+            timers.received_limit_count_ttl_ms
+        )
         self.replication = Replication(
             settings, store, clock, self.outbox, self.membership, self.link_by_peer
         )
@@ -225,7 +227,7 @@ class Cluster:
         if is_link_check_due:
             for link in self.link_by_peer.values():
                 self._check_link(link, now, wall_ms)
-            self.replication.negotiate_optional_tables(now)
+            self.replication.disable_tables_unsupported_by_peers(now)
         has_more = self.replication.process_local_changes(now, wall_ms)
         if is_link_check_due:
             has_snapshot_work = self.enabled and self.anti_entropy.tick(now)
@@ -328,10 +330,10 @@ class Cluster:
             self.replication.backlog_of_local_changes.next_change_position,
             self.anti_entropy.has_completed_initial_sync,
             self.settings.is_seed_node,
-            self.anti_entropy.count_snapshots_to_serve(now),
+            self.anti_entropy.count_peers_awaiting_snapshot(now),
             self.enabled,
             self.membership.list_live_peers(now),
-            tuple(self.sharing_tags.heartbeat_entries()),
+            tuple(self.sharing_tags.tag_states_for_heartbeat()),
             self.dialog_clock_minus_monotonic_ms and self.dialog_clock_minus_monotonic_ms + now,
         )
         self.outbox.send_heartbeat(
@@ -364,7 +366,7 @@ class Cluster:
         if self.is_idle and self._next_link_check_at > now:
             # restart the failure timeout
             self._next_link_check_at = self._next_link_check_time(now)
-        lead_ms = self.membership.allowed_clock_lead_ms(
+        lead_ms = self.membership.future_timestamp_tolerance_ms(
             link.peer_node_id, self.settings.max_clock_lead_ms
         )
         for name, epoch, active_node in heartbeat.sharing_tags:
@@ -420,12 +422,12 @@ class Cluster:
             self.profile_and_rate_limit_counts.expire_counts_from_peers(now)
         if now >= self._next_full_usage_report_at:
             self._next_full_usage_report_at = now + timers.all_limit_counts_interval_ms
-            all_counts = self.profile_and_rate_limit_counts.collect_counts_for_full_refresh()
+            all_counts = self.profile_and_rate_limit_counts.all_local_counts()
         else:
             all_counts = self.profile_and_rate_limit_counts.drain_changed_counts()
         self._usage_report_sequence += 1
         for start in range(0, len(all_counts), bounds.MAX_CLUSTER_COUNTERS_PER_FRAME):
-            body = ProfileAndRateCountsReport(
+            body = CallAndRateCountsMessage(
                 tuple(all_counts[start : start + bounds.MAX_CLUSTER_COUNTERS_PER_FRAME])
             ).encode()
             for link in self.link_by_peer.values():
@@ -434,7 +436,7 @@ class Cluster:
     def _on_usage_counts_report(
         self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int
     ) -> None:
-        counts_report = ProfileAndRateCountsReport.decode(frame.body)
+        counts_report = CallAndRateCountsMessage.decode(frame.body)
         rejected_count = self.profile_and_rate_limit_counts.on_counts_from_peer(
             link.peer_node_id,
             frame.sender_start_epoch,

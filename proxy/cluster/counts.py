@@ -32,7 +32,7 @@ class _PeerCounts:
     counts: dict[CountKindAndName, tuple[int, int, int]] = field(default_factory=dict)
 
 
-class ClusterWideCounts:
+class ClusterCallAndRateCounts:
     """Dialog profile and rate-limit counts of this node, and the latest ones of each peer."""
 
     def __init__(self, peer_count_ttl_ms: int) -> None:
@@ -48,20 +48,20 @@ class ClusterWideCounts:
         self._changed_peer_counts: dict[NodeIdAndCountKey, None] = {}
         self._peer_counts_only_refreshed: dict[NodeIdAndCountKey, None] = {}
 
-    def set_local_count(self, kind: int, name: bytes, count: int) -> None:
+    def set_local_count(self, count_type: int, name: bytes, count: int) -> None:
         """Set this node's value of a dialog profile count or rate-limit count."""
         if count < 0:
             raise ValueError("a count must not be negative")
-        if kind in self.disabled_count_kinds:
+        if count_type in self.disabled_count_kinds:
             count = 0
-        if self.local_counts.get((kind, name), 0) == count:
+        if self.local_counts.get((count_type, name), 0) == count:
             return
         if count:
-            self.local_counts[kind, name] = count
+            self.local_counts[count_type, name] = count
         else:
-            self.local_counts.pop((kind, name), None)
-            self._zero_counts_to_resend.add((kind, name))
-        self._changed_local_counts[kind, name] = count
+            self.local_counts.pop((count_type, name), None)
+            self._zero_counts_to_resend.add((count_type, name))
+        self._changed_local_counts[count_type, name] = count
 
     def drain_changed_counts(self) -> list[tuple[int, bytes, int]]:
         """Return this node's changed dialog profile and rate-limit counts, to be sent to the peers.
@@ -74,7 +74,7 @@ class ClusterWideCounts:
         self._changed_local_counts.clear()
         return changes
 
-    def collect_counts_for_full_refresh(self) -> list[tuple[int, bytes, int]]:
+    def all_local_counts(self) -> list[tuple[int, bytes, int]]:
         """Return all of this node's dialog profile and rate-limit counts, to refresh the peers.
 
         Each entry is (kind, name, count). Counts that have fallen to zero since this method last
@@ -116,19 +116,21 @@ class ClusterWideCounts:
             ] = None
         return rejected_count
 
-    def set_exchange_enabled(self, kind: int, enabled: bool) -> None:
+    def set_replication_enabled(self, count_type: int, enabled: bool) -> None:
         """Enable or disable the exchange of dialog profile counts or rate-limit counts with peers.
 
-        `kind` selects which of the two. This implements `clusterer_set_cap_status`.
+        `count_type` selects which of the two. This implements `clusterer_set_cap_status`.
         """
         if enabled:
-            self.disabled_count_kinds.discard(kind)
+            self.disabled_count_kinds.discard(count_type)
             return
-        self.disabled_count_kinds.add(kind)
+        self.disabled_count_kinds.add(count_type)
         for count_kind, name in list(self.local_counts):
             self.set_local_count(count_kind, name, self.local_counts[count_kind, name])
         for node, peer_counts in self._counts_by_peer.items():
-            self._drop_peer_counts(node, [key for key in peer_counts.counts if key[0] == kind])
+            self._drop_peer_counts(
+                node, [key for key in peer_counts.counts if key[0] == count_type]
+            )
 
     def drop_node_counts(self, node: int) -> None:
         """Discard a peer's dialog profile and rate-limit counts, because the peer has left the
@@ -166,16 +168,18 @@ class ClusterWideCounts:
         for pending in (self._changed_peer_counts, self._peer_counts_only_refreshed):
             for key in list(islice(pending, limit - len(updates))):
                 del pending[key]
-                updates.append((*key, self.count_from_peer(*key, now)))
+                updates.append((*key, self.get_count_of_peer(*key, now)))
         return updates
 
-    def count_from_peer(self, node: int, kind: int, name: bytes, now: int) -> int:
+    def get_count_of_peer(self, node: int, count_type: int, name: bytes, now: int) -> int:
         """Return a peer's dialog profile or rate-limit count; 0 if unknown or expired."""
         peer_counts = self._counts_by_peer.get(node)
-        entry = peer_counts.counts.get((kind, name)) if peer_counts is not None else None
+        entry = peer_counts.counts.get((count_type, name)) if peer_counts is not None else None
         return entry[0] if entry is not None and now - entry[2] < self.peer_count_ttl_ms else 0
 
-    def cluster_total(self, kind: int, name: bytes, now: int) -> int:
+    def sum_over_all_nodes(self, count_type: int, name: bytes, now: int) -> int:
         """Return the sum of a dialog profile or rate-limit count over this node and all peers."""
-        peers = sum(self.count_from_peer(node, kind, name, now) for node in self._counts_by_peer)
-        return self.local_counts.get((kind, name), 0) + peers
+        peers = sum(
+            self.get_count_of_peer(node, count_type, name, now) for node in self._counts_by_peer
+        )
+        return self.local_counts.get((count_type, name), 0) + peers

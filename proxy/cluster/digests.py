@@ -36,7 +36,7 @@ from collections.abc import Mapping, Sequence
 
 import cython
 
-from proxy.cluster.fingerprints import FingerprintTable
+from proxy.cluster.content_hashes import RecordContentHashTable
 from proxy.cluster.frames import ReplicatedRecord
 from proxy.shm.hash_functions import fnv1a, mix64
 from proxy.versions.record_codec import RecordCodec
@@ -46,7 +46,9 @@ if not cython.compiled:
 
 CHECKSUM_BUCKET_COUNT = 4096
 BUCKET_CHECKSUM_ARRAY_BYTES = 8 * CHECKSUM_BUCKET_COUNT
-UPDATE_RESULT_CHANGED = 1  # result of `AntiEntropyDigests.update_record`: the record has changed
+UPDATE_RESULT_CHANGED = (
+    1  # result of `AntiEntropyDigests.update_record_hashes`: the record has changed
+)
 # the record has changed, but its static part is the same as when it was last sent
 UPDATE_RESULT_DELTA_SUFFICES = 2
 _UPDATE_RESULT_CHANGED = UPDATE_RESULT_CHANGED
@@ -63,14 +65,14 @@ def hash_bytes(data: bytes, seed: int) -> int:
     return mix64(fnv1a(data, mix64(seed)))
 
 
-def fingerprint_of_record_part(identity: int, version: int, origin: int) -> int:
+def compute_entry_checksum(entry_id_hash: int, version: int, origin_node: int) -> int:
     """Return a 64-bit hash of one part of a replicated record, such as one binding of an AoR.
 
     The hash changes whenever the part gets a new version, so nodes can use it to compare their
-    data. `identity` is a hash that identifies the part, and `origin` is the ID of the node that
-    wrote this version.
+    data. `entry_id_hash` is a hash that identifies the part, and `origin_node` is the ID of the
+    node that wrote this version.
     """
-    return mix64(mix64(version ^ identity) ^ origin ^ identity)
+    return mix64(mix64(version ^ entry_id_hash) ^ origin_node ^ entry_id_hash)
 
 
 def digest_bucket_index(table: int, key: bytes) -> int:
@@ -78,11 +80,15 @@ def digest_bucket_index(table: int, key: bytes) -> int:
     return hash_bytes(key, table) & _BUCKET_INDEX_MASK
 
 
-def _record_checksum(key_hash: int, live_hash: int, tombstone_hash: int) -> int:
+def _record_checksum(key_hash: int, live_data_hash: int, tombstone_hash: int) -> int:
     """Return the checksum of one replicated record, or 0 if the record does not exist. The checksum
     of a bucket of records is the sum of these values.
     """
-    return mix64(key_hash ^ live_hash ^ mix64(tombstone_hash)) if live_hash or tombstone_hash else 0
+    return (
+        mix64(key_hash ^ live_data_hash ^ mix64(tombstone_hash))
+        if live_data_hash or tombstone_hash
+        else 0
+    )
 
 
 class AntiEntropyDigests:
@@ -95,27 +101,33 @@ class AntiEntropyDigests:
     def __init__(self) -> None:
         self._bucket_checksums = bytearray(BUCKET_CHECKSUM_ARRAY_BYTES)  # little-endian
         self.root_digest = 0
-        self._live_record_fingerprints = FingerprintTable()
+        self._live_record_fingerprints = RecordContentHashTable()
         self._tombstone_fingerprints: dict[int, int] = {}  # only of records with tombstones
 
-    def update_record(
-        self, table: int, key: bytes, live_hash: int, tombstone_hash: int, static_hash: int = 0
+    def update_record_hashes(
+        self,
+        table: int,
+        key: bytes,
+        live_data_hash: int,
+        tombstone_hash: int,
+        static_fields_hash: int = 0,
     ) -> int:
         """Store the hashes of a replicated record's content and update the checksum of its bucket.
 
-        `live_hash` covers the record's live data and `tombstone_hash` its deletion markers; both
-        are 0 if the record no longer exists. `static_hash` covers the fields that rarely change.
-        While it stays the same, a change can be replicated as a delta. A peer needs the previous
-        state for that, so pass a nonzero `static_hash` only if this state is sent to every peer.
+        `live_data_hash` covers the record's live data and `tombstone_hash` its deletion markers;
+        both are 0 if the record no longer exists. `static_fields_hash` covers the fields that
+        rarely change. While it stays the same, a change can be replicated as a delta. A peer needs
+        the previous state for that, so pass a nonzero `static_fields_hash` only if this state is
+        sent to every peer.
 
         Return 0 if nothing changed, `UPDATE_RESULT_DELTA_SUFFICES` if the record changed but
-        `static_hash` did not, and `UPDATE_RESULT_CHANGED` otherwise.
+        `static_fields_hash` did not, and `UPDATE_RESULT_CHANGED` otherwise.
         """
-        return self.update_record_by_key_hash(
-            hash_bytes(key, table), live_hash, tombstone_hash, static_hash
+        return self.update_record_hashes_by_key_hash(
+            hash_bytes(key, table), live_data_hash, tombstone_hash, static_fields_hash
         )
 
-    def prefetch_fingerprint(self, key_hash: int) -> int:
+    def prefetch_record_hash_into_cpu_cache(self, key_hash: int) -> int:
         """Prefetch the stored content hash of the record with this key hash into the CPU cache."""
         self._live_record_fingerprints.prefetch(key_hash)
         return 0
@@ -127,37 +139,38 @@ class AntiEntropyDigests:
             self._live_record_fingerprints.prefetch(hash_bytes(key, table))
         return 0
 
-    def update_record_by_key_hash(
-        self, key_hash: int, live_hash: int, tombstone_hash: int, static_hash: int
+    def update_record_hashes_by_key_hash(
+        self, key_hash: int, live_data_hash: int, tombstone_hash: int, static_fields_hash: int
     ) -> int:
         """Store the hashes of a replicated record's content and update the checksum of its bucket.
 
-        `key_hash` identifies the record. `live_hash` covers its live data, `tombstone_hash` its
-        deletion markers and `static_hash` the fields that rarely change.
+        `key_hash` identifies the record. `live_data_hash` covers its live data, `tombstone_hash`
+        its deletion markers and `static_fields_hash` the fields that rarely change.
 
-        Return 0 if nothing changed. See `AntiEntropyDigests.update_record` for the other results
-        and for when to pass `static_hash`.
+        Return 0 if nothing changed. See `AntiEntropyDigests.update_record_hashes` for the other
+        results and for when to pass `static_fields_hash`.
         """
         live_table = self._live_record_fingerprints
         offset = live_table.find_entry_offset(key_hash)
-        old_live = live_table.fingerprint_at_offset(offset)
+        old_live = live_table.content_hash_at_offset(offset)
         old_tombstones = (
             self._tombstone_fingerprints.get(key_hash, 0) if self._tombstone_fingerprints else 0
         )
-        if old_live == live_hash and old_tombstones == tombstone_hash:
+        if old_live == live_data_hash and old_tombstones == tombstone_hash:
             return 0
         change_kind = (
             _UPDATE_RESULT_DELTA_SUFFICES
-            if static_hash and live_table.stable_fields_hash_at_offset(offset) == static_hash
+            if static_fields_hash
+            and live_table.static_fields_hash_at_offset(offset) == static_fields_hash
             else _UPDATE_RESULT_CHANGED
         )
-        live_table.write_entry(offset, key_hash, live_hash, static_hash)
+        live_table.write_entry(offset, key_hash, live_data_hash, static_fields_hash)
         if tombstone_hash:
             self._tombstone_fingerprints[key_hash] = tombstone_hash
         elif old_tombstones:
             del self._tombstone_fingerprints[key_hash]
         change = (
-            _record_checksum(key_hash, live_hash, tombstone_hash)
+            _record_checksum(key_hash, live_data_hash, tombstone_hash)
             - _record_checksum(key_hash, old_live, old_tombstones)
         ) & _U64_MASK
         offset = 8 * (key_hash & _BUCKET_INDEX_MASK)
@@ -167,16 +180,16 @@ class AntiEntropyDigests:
         return change_kind
 
     def is_record_unchanged(
-        self, table: int, key: bytes, live_hash: int, tombstone_hash: int
+        self, table: int, key: bytes, live_data_hash: int, tombstone_hash: int
     ) -> bool:
         """Return True if a record's content is the same as when its checksum was last updated.
 
-        `live_hash` and `tombstone_hash` are the current hashes of the record's live data and of its
-        deletion markers.
+        `live_data_hash` and `tombstone_hash` are the current hashes of the record's live data and
+        of its deletion markers.
         """
         key_hash = hash_bytes(key, table)
         return (
-            self._live_record_fingerprints.get_fingerprint(key_hash) == live_hash
+            self._live_record_fingerprints.get_content_hash(key_hash) == live_data_hash
             and self._tombstone_fingerprints.get(key_hash, 0) == tombstone_hash
         )
 
@@ -193,8 +206,10 @@ class AntiEntropyDigests:
         for record in records:
             table, key, body = record
             codec = codecs[table]
-            codec.compute_hashes_for_sync_check(body)
-            self.update_record(table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint)
+            codec.compute_anti_entropy_checksums(body)
+            self.update_record_hashes(
+                table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint
+            )
 
     @property
     def bucket_checksums(self) -> bytes:
@@ -235,5 +250,5 @@ class AntiEntropyDigests:
         """Discard all record hashes and bucket checksums before a full table rescan."""
         self._bucket_checksums = bytearray(BUCKET_CHECKSUM_ARRAY_BYTES)
         self.root_digest = 0
-        self._live_record_fingerprints = FingerprintTable()
+        self._live_record_fingerprints = RecordContentHashTable()
         self._tombstone_fingerprints.clear()

@@ -56,47 +56,53 @@ class GatewayStateStore:
         self.local_node_id = local_node_id
         self.record_version_clock = record_version_clock
 
-    def write_state(self, kind: bytes, subject: bytes, payload: bytes, now_ms: int) -> bool:
+    def write_state(
+        self, state_type: bytes, gateway_or_node: bytes, payload: bytes, now_ms: int
+    ) -> bool:
         """Write a piece of replicated gateway state, such as a gateway's health.
 
-        `kind` is the type of state and `subject` names the gateway or node that it describes.
-        Return False if the record already had this value. If `TableFull` is raised, nothing has
-        changed.
+        `state_type` is the type of state and `gateway_or_node` names the gateway or node that it
+        describes. Return False if the record already had this value. If `TableFull` is raised,
+        nothing has changed.
         """
         return self._write_record(
-            state_record_key(kind, subject), payload[: bounds.MAX_GATEWAY_DOWN_REASON_BYTES], now_ms
+            gateway_state_key(state_type, gateway_or_node),
+            payload[: bounds.MAX_GATEWAY_DOWN_REASON_BYTES],
+            now_ms,
         )
 
-    def remove_state(self, kind: bytes, subject: bytes, now_ms: int) -> bool:
+    def remove_state(self, state_type: bytes, gateway_or_node: bytes, now_ms: int) -> bool:
         """Delete a piece of replicated gateway state by replacing it with a deletion marker
-        (tombstone). `kind` is the type of state, and `subject` names the gateway or node. Return
-        False if it was not stored.
+        (tombstone). `state_type` is the type of state, and `gateway_or_node` names the gateway or
+        node. Return False if it was not stored.
         """
-        return self._write_record(state_record_key(kind, subject), None, now_ms)
+        return self._write_record(gateway_state_key(state_type, gateway_or_node), None, now_ms)
 
-    def get(self, kind: bytes, subject: bytes) -> GatewayStateRecord | None:
+    def get(self, state_type: bytes, gateway_or_node: bytes) -> GatewayStateRecord | None:
         """Return a piece of replicated gateway state, or None if it is not stored.
 
-        `kind` is the type of state, such as health, and `subject` names the gateway or node that it
-        describes.
+        `state_type` is the type of state, such as health, and `gateway_or_node` names the gateway
+        or node that it describes.
         """
-        key = state_record_key(kind, subject)
-        body = self.table.read_with_commit_stamp(key)[0]
+        key = gateway_state_key(state_type, gateway_or_node)
+        body = self.table.read_with_cas_token(key)[0]
         return None if body is None else decode_state_record(key, body)
 
-    def records_of_kind(self, kind: bytes) -> Iterator[GatewayStateRecord]:
+    def iter_states_of_type(self, state_type: bytes) -> Iterator[GatewayStateRecord]:
         """Yield all replicated gateway state records of one type, such as gateway health."""
         for records in iter_batches(self.table.scan, RECORDS_PER_SCAN_BATCH):
             for key, body in records:
-                state = decode_state_record(key, body) if key.startswith(kind + b"\0") else None
+                state = (
+                    decode_state_record(key, body) if key.startswith(state_type + b"\0") else None
+                )
                 if state is not None:
                     yield state
 
     def _write_record(self, key: bytes, payload: bytes | None, now_ms: int) -> bool:
         for _ in range(MAX_RECORD_WRITE_ATTEMPTS):
-            body, commit_stamp = self.table.read_with_commit_stamp(key)
+            body, cas_token = self.table.read_with_cas_token(key)
             stored_payload = (
-                merge.extract_record_payload(body)
+                merge.strip_version_header(body)
                 if body is not None and _GATEWAY_STATE_CODEC.is_valid_body(body)
                 else None
             )
@@ -112,46 +118,44 @@ class GatewayStateStore:
                 tombstone = merge.encode_tombstone(version, self.local_node_id)
             else:
                 tombstone = merge.encode_live_record(version, self.local_node_id, payload)
-            if commit_state_record(self.table, key, commit_stamp, tombstone):
+            if write_gateway_state_if_unchanged(self.table, key, cas_token, tombstone):
                 return True
         raise LockTimeout(f"too many concurrent changes to the state of {key!r}")
 
 
-def state_record_key(kind: bytes, subject: bytes) -> bytes:
-    """Return the table key for one type of replicated state (`kind`) of the gateway or node
-    `subject`.
+def gateway_state_key(state_type: bytes, gateway_or_node: bytes) -> bytes:
+    """Return the table key for one type of replicated state (`state_type`) of the gateway or node
+    `gateway_or_node`.
     """
-    return kind + b"\0" + subject[: bounds.MAX_GATEWAY_URI_BYTES]
+    return state_type + b"\0" + gateway_or_node[: bounds.MAX_GATEWAY_URI_BYTES]
 
 
 def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
     """Decode a gateway state record; return None for a tombstone or a malformed body."""
-    payload = (
-        merge.extract_record_payload(body) if _GATEWAY_STATE_CODEC.is_valid_body(body) else None
-    )
+    payload = merge.strip_version_header(body) if _GATEWAY_STATE_CODEC.is_valid_body(body) else None
     if payload is None:
         return None
     version, origin, _, _, _ = merge.RECORD_HEADER_STRUCT.unpack_from(body)
     return GatewayStateRecord(tuple(key.split(b"\0")[1:]), payload, origin, version)
 
 
-def commit_state_record(
-    table: DestinationHealthTable, key: bytes, commit_stamp: int, body: bytes | None
+def write_gateway_state_if_unchanged(
+    table: DestinationHealthTable, key: bytes, cas_token: int, body: bytes | None
 ) -> bool:
     """Replace a gateway state record with `body`, or delete it if `body` is None.
 
     Return False without writing if another process has changed the record since it was read.
-    `commit_stamp` is the number that the table returned with that read (see
+    `cas_token` is the number that the table returned with that read (see
     `SharedHashTable.commit`).
     """
     if body is None:
-        return table.commit(key, commit_stamp, None, 0, 0)
-    if merge.extract_record_payload(body) is not None:
-        return table.commit(key, commit_stamp, body, NEVER_EXPIRES, 1)
+        return table.commit(key, cas_token, None, 0, 0)
+    if merge.strip_version_header(body) is not None:
+        return table.commit(key, cas_token, body, NEVER_EXPIRES, 1)
     expires_at = (
         _GATEWAY_STATE_CODEC.highest_replication_version(body) >> 16
     ) // 1_000 + MIN_TOMBSTONE_AGE_S
-    return table.commit(key, commit_stamp, body, expires_at, 0)
+    return table.commit(key, cas_token, body, expires_at, 0)
 
 
 def sweep_tombstones(table: DestinationHealthTable, now_s: int, cutoff_version: int) -> int:
@@ -161,7 +165,7 @@ def sweep_tombstones(table: DestinationHealthTable, now_s: int, cutoff_version: 
     dropped = 0
     for keys in iter_batches(partial(table.scan_expired, now_s), RECORDS_PER_SCAN_BATCH):
         for key in keys:
-            body, commit_stamp = table.read_with_commit_stamp(key)
+            body, cas_token = table.read_with_cas_token(key)
             if (
                 body is not None
                 and _GATEWAY_STATE_CODEC.copy_without_expired_entries(
@@ -169,5 +173,5 @@ def sweep_tombstones(table: DestinationHealthTable, now_s: int, cutoff_version: 
                 )
                 is None
             ):
-                dropped += commit_state_record(table, key, commit_stamp, None)
+                dropped += write_gateway_state_if_unchanged(table, key, cas_token, None)
     return dropped

@@ -156,15 +156,15 @@ class ReplicationSender:
         self.ack_wait_started_at = _NOT_WAITING_FOR_ACK
         self._unacked_batch_end_positions.clear()
 
-    def may_send(self, backlog_head: int) -> bool:
+    def may_send_next_batch(self, backlog_end_position: int) -> bool:
         """Return True if another batch of record changes can be sent to the peer now.
 
-        That requires unsent changes, and fewer unacknowledged frames than the limit. `backlog_head`
-        is the position after this node's newest change.
+        That requires unsent changes, and fewer unacknowledged frames than the limit.
+        `backlog_end_position` is the position after this node's newest change.
         """
         return (
             self.is_sending_changes
-            and self.sent_backlog_position < backlog_head
+            and self.sent_backlog_position < backlog_end_position
             and len(self._unacked_batch_end_positions) < self.max_frames_in_flight
         )
 
@@ -211,7 +211,7 @@ class ReplicationSender:
             now if self._unacked_batch_end_positions else _NOT_WAITING_FOR_ACK
         )
 
-    def ack_wait_ms(self, now: int) -> int:
+    def time_waiting_for_ack_ms(self, now: int) -> int:
         """Return how many ms the peer's acknowledgement has been pending; 0 if none is."""
         return (
             0

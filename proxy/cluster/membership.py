@@ -114,20 +114,22 @@ class Membership:
         last_heartbeat = self.peers[node].last_heartbeat
         return last_heartbeat is None or last_heartbeat.is_node_enabled
 
-    def allowed_clock_lead_ms(self, node: int, max_lead_ms: int) -> int:
+    def future_timestamp_tolerance_ms(self, node: int, default_tolerance_ms: int) -> int:
         """Return how many milliseconds ahead of the local clock a peer's record timestamp may be.
 
-        The result is `max_lead_ms` if the peer's clock is unknown or is now more than that far
-        ahead. Otherwise a higher limit applies, because the peer may have written records before
-        its clock was corrected. Those records keep their future timestamps, and rejecting them
-        would block all later changes from that peer.
+        The result is `default_tolerance_ms` if the peer's clock is unknown or is now more than that
+        far ahead. Otherwise a higher limit applies, because the peer may have written records
+        before its clock was corrected. Those records keep their future timestamps, and rejecting
+        them would block all later changes from that peer.
         """
         peer = self.peers[node]
-        is_clock_plausible = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms
+        is_clock_plausible = (
+            peer.last_heartbeat is not None and peer.clock_offset_ms <= default_tolerance_ms
+        )
         return (
-            max(max_lead_ms, _MAX_LEAD_BEFORE_CLOCK_CORRECTION_MS)
+            max(default_tolerance_ms, _MAX_LEAD_BEFORE_CLOCK_CORRECTION_MS)
             if is_clock_plausible
-            else max_lead_ms
+            else default_tolerance_ms
         )
 
     def worst_clock_offset_ms(self, node: int) -> int:

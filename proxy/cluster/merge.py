@@ -14,7 +14,7 @@ from __future__ import annotations
 from struct import Struct
 from zlib import crc32
 
-from proxy.cluster.digests import fingerprint_of_record_part
+from proxy.cluster.digests import compute_entry_checksum
 from proxy.versions.record_codec import RecordCodec
 
 RECORD_HEADER_STRUCT = Struct("<QHBBI")
@@ -36,11 +36,11 @@ def encode_tombstone(version: int, origin: int) -> bytes:
     return RECORD_HEADER_STRUCT.pack(version, origin, TOMBSTONE_FLAG, 0, 0)
 
 
-def extract_record_payload(body: bytes) -> bytes | None:
+def strip_version_header(encoded_record: bytes) -> bytes | None:
     """Return the data of an encoded replicated record without its version header. Return None if
     the record is a deletion marker (tombstone).
     """
-    return None if body[10] & TOMBSTONE_FLAG else body[RECORD_HEADER_BYTES:]
+    return None if encoded_record[10] & TOMBSTONE_FLAG else encoded_record[RECORD_HEADER_BYTES:]
 
 
 class LastWriterWinsCodec(RecordCodec):
@@ -48,32 +48,32 @@ class LastWriterWinsCodec(RecordCodec):
     the one that was written last wins.
     """
 
-    def is_valid_body(self, body: bytes) -> bool:
+    def is_valid_body(self, encoded_record: bytes) -> bool:
         """Return True if an encoded replicated record has a complete header with a version and an
         origin node. A tombstone must also have no payload.
         """
-        if len(body) < RECORD_HEADER_BYTES:
+        if len(encoded_record) < RECORD_HEADER_BYTES:
             return False
-        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
+        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(encoded_record)
         return (
             version > 0
             and origin > 0
-            and (not flags & TOMBSTONE_FLAG or len(body) == RECORD_HEADER_BYTES)
+            and (not flags & TOMBSTONE_FLAG or len(encoded_record) == RECORD_HEADER_BYTES)
         )
 
-    def highest_replication_version(self, body: bytes) -> int:
+    def highest_replication_version(self, encoded_record: bytes) -> int:
         """Return the version stamp in the header of a replicated record's body."""
-        version: int = RECORD_HEADER_STRUCT.unpack_from(body)[0]
+        version: int = RECORD_HEADER_STRUCT.unpack_from(encoded_record)[0]
         return version
 
-    def compute_hashes_for_sync_check(self, body: bytes) -> int:
+    def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
         """Compute the fingerprint of a record body, which nodes use to compare their data.
 
         The result is stored in `RecordCodec.live_data_fingerprint`, or in
         `RecordCodec.tombstone_fingerprint` if the body is a tombstone.
         """
-        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
-        fingerprint = fingerprint_of_record_part(crc32(body), version, origin)
+        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(encoded_record)
+        fingerprint = compute_entry_checksum(crc32(encoded_record), version, origin)
         self.live_data_fingerprint, self.tombstone_fingerprint = (
             (0, fingerprint) if flags & TOMBSTONE_FLAG else (fingerprint, 0)
         )
@@ -88,20 +88,26 @@ class LastWriterWinsCodec(RecordCodec):
         return remote if _merge_sort_key(remote) > _merge_sort_key(local) else local
 
     def copy_without_expired_entries(
-        self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
+        self,
+        encoded_record: bytes,
+        local_node_id: int,
+        now_s: int,
+        grace_s: int,
+        tombstone_cutoff: int,
     ) -> bytes | None:
-        """Return None if a replicated record can be deleted; otherwise return `body` unchanged.
+        """Return None if a replicated record can be deleted; otherwise return `encoded_record`
+        unchanged.
 
         A tombstone can be deleted if its version is below `tombstone_cutoff`. Any other record can
         be deleted once it has expired. A record that another node wrote is kept for `grace_s` extra
         seconds.
         """
-        version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(body)
+        version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(encoded_record)
         if flags & TOMBSTONE_FLAG:
-            return None if version < tombstone_cutoff else body
+            return None if version < tombstone_cutoff else encoded_record
         if expires and expires + (0 if origin == local_node_id else grace_s) <= now_s:
             return None
-        return body
+        return encoded_record
 
 
 def _merge_sort_key(body: bytes) -> tuple[int, int, int, bytes]:

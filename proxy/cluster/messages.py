@@ -463,7 +463,7 @@ class ClusterHeartbeat(NamedTuple):
         return tuple(tags), offset
 
 
-class ProfileAndRateCountsReport(NamedTuple):
+class CallAndRateCountsMessage(NamedTuple):
     """Cluster message (COUNTS) with a node's dialog profile and rate-limit counts.
 
     Each entry is (kind, name, count), with an absolute count rather than an increment. The frame's
@@ -480,7 +480,7 @@ class ProfileAndRateCountsReport(NamedTuple):
         return b"".join(pieces)
 
     @classmethod
-    def decode(cls, body: bytes) -> ProfileAndRateCountsReport:
+    def decode(cls, body: bytes) -> CallAndRateCountsMessage:
         """Parse the body of the cluster frame in which a peer reports its dialog profile and
         rate-limit counts.
         """

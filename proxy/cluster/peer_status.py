@@ -38,7 +38,7 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
         )
     if link.replication_stall_reason:
         return link.replication_stall_reason
-    ack_wait_ms = sender.ack_wait_ms(now)
+    ack_wait_ms = sender.time_waiting_for_ack_ms(now)
     if (
         ack_wait_ms >= _LAG_WARNING_THRESHOLD_MS
         or sender.frames_in_flight >= sender.max_frames_in_flight

@@ -32,7 +32,7 @@ _MAX_CLOCK_LAG_JITTER_MS: Final = 50
 _CLOCK_CORRECTION_THRESHOLD_MS: Final = 250
 
 
-class PeerDialogSyncTracker:
+class DialogReplicationMonitor:
     """Tracker of whether a peer node may have dialog updates that this node has not received."""
 
     def __init__(self, cluster: Cluster, lost_peer_wait_ms: int) -> None:
@@ -50,19 +50,19 @@ class PeerDialogSyncTracker:
         self._clock_lag_samples: deque[tuple[int, int]] = deque(maxlen=_REQUIRED_CLOCK_LAG_SAMPLES)
 
     @property
-    def peer_ids_hash(self) -> int:
+    def cluster_membership_hash(self) -> int:
         """A hash of the peers' node IDs, used to detect a change in the cluster's membership."""
         return crc32(repr(sorted(self.cluster.link_by_peer)).encode())
 
     @property
     def has_all_peer_changes(self) -> bool:
-        """True if this node had received all replicated changes from all peers when `update` was
-        last called.
+        """True if this node had received all replicated changes from all peers when
+        `evaluate_sync_state` was last called.
         """
         links = self.cluster.link_by_peer.values()
         return len(links) > 0 and all(map(self._is_caught_up_with_peer, links))
 
-    def is_heartbeat_late(self, now: int) -> bool:
+    def is_any_peer_heartbeat_late(self, now: int) -> bool:
         """Return True if a peer's heartbeats are overdue although it has not been declared down
         yet.
         """
@@ -78,11 +78,11 @@ class PeerDialogSyncTracker:
             for link in cluster.link_by_peer.values()
         )
 
-    def update(self, now: int, sip_messages: int) -> int:
+    def evaluate_sync_state(self, now: int, received_message_count: int) -> int:
         """Return whether a peer may have dialog updates that this node lacks.
 
-        Call this every second. `sip_messages` is the total number of SIP messages that this node
-        has received. The result is one of:
+        Call this every second. `received_message_count` is the total number of SIP messages that
+        this node has received. The result is one of:
 
         - `PEERS_IN_SYNC`: no updates are missing, or the wait for them has timed out.
         - `PEERS_RESYNC_PENDING`: a peer is unreachable or still catching up.
@@ -107,11 +107,11 @@ class PeerDialogSyncTracker:
             self._unreachable_and_resyncing_peers = unreachable, catching_up
             self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
             self._sip_message_count_at_peer_loss = (
-                sip_messages if is_isolated and unreachable else None
+                received_message_count if is_isolated and unreachable else None
             )
         if not (unreachable or catching_up) or not self.lost_peer_wait_ms:
             return PEERS_IN_SYNC
-        if self._sip_message_count_at_peer_loss == sip_messages:
+        if self._sip_message_count_at_peer_loss == received_message_count:
             self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
             return PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
         self._sip_message_count_at_peer_loss = None
@@ -156,7 +156,7 @@ class PeerDialogSyncTracker:
             self._synced_start_epoch_by_peer[link.peer_node_id] = link.receiver.peer_start_epoch
             del self._reconnect_times_by_peer[link.peer_node_id]
 
-    def dialog_clock_correction_ms(self, sharing_tag: str, now: int) -> int:
+    def clock_offset_to_cluster_ms(self, sharing_tag: str, now: int) -> int:
         """Return the correction in ms that aligns this node's dialog clock with the cluster's.
 
         The result is negative if this node is ahead, and 0 if no correction is needed. Call this

@@ -46,16 +46,20 @@ def compute_desired_quotas(channels: int, demands: Sequence[NodeChannelUsage]) -
     return quotas
 
 
-def compute_grantable_quotas(channels: int, demands: Sequence[NodeChannelUsage]) -> list[int]:
+def divide_available_channels_among_nodes(
+    channel_limit: int, demands: Sequence[NodeChannelUsage]
+) -> list[int]:
     """Return the share of a gateway's channels that each node can be given right now.
 
     A node may get less than its target quota until other nodes have released channels. The total
     never grows beyond the gateway's limit.
     """
-    free = max(0, channels - sum(channel_demand.reserved_channels for channel_demand in demands))
+    free = max(
+        0, channel_limit - sum(channel_demand.reserved_channels for channel_demand in demands)
+    )
     quotas = []
     for channel_demand, desired in zip(
-        demands, compute_desired_quotas(channels, demands), strict=True
+        demands, compute_desired_quotas(channel_limit, demands), strict=True
     ):
         quotas.append(min(desired, channel_demand.reserved_channels + free))
         free -= max(0, quotas[-1] - channel_demand.reserved_channels)

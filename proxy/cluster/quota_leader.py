@@ -15,7 +15,7 @@ from typing import NamedTuple
 from proxy.cluster.cluster_outbox import ClusterOutbox
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.quota_division import NodeChannelUsage, compute_grantable_quotas
+from proxy.cluster.quota_division import NodeChannelUsage, divide_available_channels_among_nodes
 from proxy.cluster.quota_messages import (
     GatewayQuotaReport,
     QuotaAssignment,
@@ -107,7 +107,7 @@ class PeerQuotaState:
             self.gateway_count, bounds.MAX_GATEWAYS
         )
 
-    def has_pending_assignment(self, gateway_name: bytes) -> bool:
+    def has_unconfirmed_quota(self, gateway_name: bytes) -> bool:
         """Return True if the peer has not yet confirmed the channel quota last assigned to it for a
         gateway.
         """
@@ -126,7 +126,7 @@ class PeerQuotaState:
         return max(
             report.channel_demand.reserved_channels,
             self.assignment_by_gateway[gateway_name].quota
-            if self.has_pending_assignment(gateway_name)
+            if self.has_unconfirmed_quota(gateway_name)
             else 0,
         )
 
@@ -209,7 +209,7 @@ class QuotaAllocator:
             if gateway_name in self.quota_state_by_peer[p].report_by_gateway
         }
         if any(
-            self.quota_state_by_peer[peer].has_pending_assignment(gateway_name)
+            self.quota_state_by_peer[peer].has_unconfirmed_quota(gateway_name)
             for peer in peer_reports
         ):
             return {}
@@ -229,7 +229,7 @@ class QuotaAllocator:
         channels -= sum(
             self._evenly_split_quota(limit, peer) for peer in peer_groups.never_seen_peers
         )
-        quotas = compute_grantable_quotas(
+        quotas = divide_available_channels_among_nodes(
             max(0, channels), [report.channel_demand for report in reports.values()]
         )
         quota_by_peer = dict(zip(reports, quotas, strict=True))
@@ -260,7 +260,7 @@ class QuotaAllocator:
         """Send again the gateway channel quotas that peers have not confirmed yet."""
         for node_id, peer in self.quota_state_by_peer.items():
             if node_id in self.link_by_peer and (
-                unconfirmed := [*filter(peer.has_pending_assignment, peer.assignment_by_gateway)]
+                unconfirmed := [*filter(peer.has_unconfirmed_quota, peer.assignment_by_gateway)]
             ):
                 self._send_assignments(
                     node_id, [peer.assignment_by_gateway[name] for name in unconfirmed]

@@ -46,16 +46,18 @@ _MAX_GATEWAYS_FOR_FAST_POLLING = 100
 _FAST_USAGE_POLL_INTERVAL_MS = 50
 
 
-class ChannelCounters(Protocol):
+class GatewayCallCounters(Protocol):
     """Interface through which the cluster code reads this node's number of active calls per
     gateway, and sets how many it may have. The workers update the counts.
     """
 
-    def gateway_usage(self, departed_nodes: frozenset[int]) -> Mapping[bytes, GatewayUsage] | None:
+    def active_calls_by_gateway(
+        self, offline_nodes: frozenset[int]
+    ) -> Mapping[bytes, GatewayUsage] | None:
         """Return this node's call counts for each gateway that has a concurrent call limit, or None
         if they are not known yet.
 
-        `departed_nodes` are nodes that no longer route calls; their calls may still be active.
+        `offline_nodes` are nodes that no longer route calls; their calls may still be active.
         """
 
     def set_quota(self, name: bytes, quota: int) -> int:
@@ -76,7 +78,7 @@ class QuotaCoordinator:
         settings: ClusterProtocolSettings,
         outbox: ClusterOutbox,
         link_by_peer: dict[int, PeerLink],
-        gateway_call_counters: ChannelCounters | None,
+        gateway_call_counters: GatewayCallCounters | None,
     ) -> None:
         self.settings = settings
         self.outbox = outbox
@@ -136,7 +138,7 @@ class QuotaCoordinator:
                 self.allocator.resend_unconfirmed_quotas()
         self._send_usage_reports(is_full_report)
 
-    def _poll_gateway_usage(self, counters: ChannelCounters, now: int) -> bool:
+    def _poll_gateway_usage(self, counters: GatewayCallCounters, now: int) -> bool:
         """Read how many channels of each gateway this node uses; return False if not known yet."""
         known_peers = {*self._last_reachable_at_by_peer, *self.link_by_peer}
         departed = (
@@ -144,7 +146,7 @@ class QuotaCoordinator:
             for peer in known_peers
             if peer not in self.link_by_peer or self._can_reclaim_peer_quota(peer, now)
         )
-        usage_by_gateway = counters.gateway_usage(frozenset(departed))
+        usage_by_gateway = counters.active_calls_by_gateway(frozenset(departed))
         if usage_by_gateway is None:
             return False
         for name, usage in usage_by_gateway.items():

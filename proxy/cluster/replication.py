@@ -34,7 +34,7 @@ from proxy.cluster.messages import (
 )
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.store import CHANGES_LOST_SENTINEL, RecordExpiryCutoffs, ReplicatedTables
-from proxy.errors import BadClusterFrame, LockTimeout, RecordVersionForDeltaMissing, TableFull
+from proxy.errors import BadClusterFrame, LockTimeout, MissingDeltaBaseError, TableFull
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import RecordCodec
@@ -129,7 +129,7 @@ class Replication:
         )
         self.checksum_scan_cursor = cursor if cursor else -1
 
-    def negotiate_optional_tables(self, now: int) -> None:
+    def disable_tables_unsupported_by_peers(self, now: int) -> None:
         """Stop replicating the tables that a reachable peer's software version does not support."""
         tables_by_peer = [
             link.optional_tables_supported_by_peer
@@ -164,15 +164,17 @@ class Replication:
 
     def _read_local_changes_into_backlog(self, now: int) -> bool:
         encoder = self.change_encoder
-        encoder.begin_collecting_changes(self.backlog_of_local_changes.next_change_position)
-        change_count = self.replicated_tables.read_changes(_MAX_CHANGES_PER_READ, now, encoder)
+        encoder.begin_change_batch(self.backlog_of_local_changes.next_change_position)
+        change_count = self.replicated_tables.encode_unread_changes(
+            _MAX_CHANGES_PER_READ, now, encoder
+        )
         if change_count == CHANGES_LOST_SENTINEL:
             self.frame_and_log_outbox.log_event(
                 "changes lost", "the change ring was overrun: comparing everything"
             )
             self.frame_and_log_outbox.counters["overruns"] += 1
             self._restart_checksum_scan()
-            encoder.begin_collecting_changes(self.backlog_of_local_changes.next_change_position)
+            encoder.begin_change_batch(self.backlog_of_local_changes.next_change_position)
             return True
         if encoder.change_count:
             self.backlog_of_local_changes.extend(
@@ -189,7 +191,7 @@ class Replication:
             sender.rewind_for_retransmit(sender.acked_backlog_position, now)
             self.frame_and_log_outbox.counters["resends"] += 1
         frames = 0
-        while link.next_hop_node_id and sender.may_send(
+        while link.next_hop_node_id and sender.may_send_next_batch(
             self.backlog_of_local_changes.next_change_position
         ):
             if sender.sent_backlog_position < self.backlog_of_local_changes.oldest_change_position:
@@ -211,7 +213,7 @@ class Replication:
         """
         head = self.backlog_of_local_changes.next_change_position
         return any(
-            link.next_hop_node_id and link.sender.may_send(head)
+            link.next_hop_node_id and link.sender.may_send_next_batch(head)
             for link in self.link_by_peer.values()
         )
 
@@ -373,7 +375,7 @@ class Replication:
         link.supports_opensips_dialog_ids = hello.supports_opensips_dialog_ids
         link.supports_gateway_quotas = hello.supports_gateway_quotas
         link.optional_tables_supported_by_peer = hello.optional_tables
-        self.negotiate_optional_tables(now)
+        self.disable_tables_unsupported_by_peers(now)
         link.replication_stall_reason = self._incompatibility_reason(hello)
         if link.replication_stall_reason:
             self._reject_hello(link, now)
@@ -529,7 +531,7 @@ class Replication:
                 link.replication_stall_reason = str(reason)
                 outcome = 0
                 break
-            except RecordVersionForDeltaMissing:
+            except MissingDeltaBaseError:
                 outcome = _FULL_RECORD_NEEDED
                 break
             if stored is not None:
@@ -557,13 +559,13 @@ class Replication:
         the update.
         """
         if codec.last_merge_mixed_local_and_peer and old is not None:
-            codec.compute_hashes_for_sync_check(old)
+            codec.compute_anti_entropy_checksums(old)
             if not self.checksums_of_records.is_record_unchanged(
                 table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint
             ):
                 self.backlog_of_local_changes.add(table, key)
-        codec.compute_hashes_for_sync_check(new)
-        self.checksums_of_records.update_record(
+        codec.compute_anti_entropy_checksums(new)
+        self.checksums_of_records.update_record_hashes(
             table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint
         )
 
@@ -576,7 +578,9 @@ class Replication:
         max_lead_ms = self.settings.max_clock_lead_ms
         # on an indirect link, the peer's heartbeats do not reach this node
         if link.next_hop_node_id == link.peer_node_id:
-            max_lead_ms = self.membership.allowed_clock_lead_ms(link.peer_node_id, max_lead_ms)
+            max_lead_ms = self.membership.future_timestamp_tolerance_ms(
+                link.peer_node_id, max_lead_ms
+            )
         return (version >> 16) <= wall_ms + max_lead_ms
 
     def _reject_future_record_version(self, link: PeerLink, version: int, wall_ms: int) -> None:
@@ -642,17 +646,20 @@ class Replication:
         """Return the current time and version limits below which replicated records and tombstones
         (deletion markers) count as expired.
         """
-        grace_s = max((self.replica_expiry_grace_s(peer) for peer in self.link_by_peer), default=0)
+        grace_s = max(
+            (self.grace_period_for_expired_records_s(peer) for peer in self.link_by_peer), default=0
+        )
         return RecordExpiryCutoffs(
             self.settings.node, wall_ms // 1000, grace_s, self.tombstone_cutoff_version(wall_ms)
         )
 
-    def replica_expiry_grace_s(self, origin: int) -> int:
-        """Return how many seconds a record from the node `origin` is kept after it has expired.
+    def grace_period_for_expired_records_s(self, origin_node: int) -> int:
+        """Return how many seconds a record from the node `origin_node` is kept after it has
+        expired.
 
         The extra time allows for the offset between that node's clock and the local clock.
         """
-        offset = self.membership.worst_clock_offset_ms(origin)
+        offset = self.membership.worst_clock_offset_ms(origin_node)
         return self.settings.timers.replica_expiry_grace_s + (2 * offset + 999) // 1000
 
     def tombstone_cutoff_version(self, wall_ms: int) -> int:

@@ -102,7 +102,7 @@ class SharingTags:
         return self._tags[name].activation_epoch
 
     def on_peer_tag_state(
-        self, name: str, epoch: int, active_node: int, wall_ms: int, lead_ms: int = 0
+        self, name: str, epoch: int, active_node: int, wall_ms: int, max_clock_skew_ms: int = 0
     ) -> bool:
         """Adopt a sharing tag's state from a peer's heartbeat if it is newer than the local state.
 
@@ -110,12 +110,13 @@ class SharingTags:
 
         `epoch` is the version of the peer's state and contains a timestamp. The state is ignored if
         that timestamp is too far ahead of the wall clock time `wall_ms`. The allowed lead is the
-        larger of the setting `max_clock_lead_ms` and `lead_ms`, the limit for this particular peer.
+        larger of the setting `max_clock_lead_ms` and `max_clock_skew_ms`, the limit for this
+        particular peer.
         """
         tag = self._tags.get(name)
         if tag is None or not self.is_newer_epoch(epoch, tag.activation_epoch):
             return False
-        max_epoch_ms = wall_ms + max(self.max_clock_lead_ms, lead_ms)
+        max_epoch_ms = wall_ms + max(self.max_clock_lead_ms, max_clock_skew_ms)
         if epoch >> NODE_ID_BITS_IN_TAG_EPOCH > max_epoch_ms or active_node not in (
             0,
             epoch & NODE_ID_MASK_IN_TAG_EPOCH,
@@ -133,7 +134,7 @@ class SharingTags:
         """
         return epoch > known_epoch
 
-    def heartbeat_entries(self) -> list[tuple[str, int, int]]:
+    def tag_states_for_heartbeat(self) -> list[tuple[str, int, int]]:
         """Return the sharing tag states to announce in this node's heartbeats.
 
         Each entry is (name, epoch, active node). Tags that were never activated are omitted.

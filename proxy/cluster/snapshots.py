@@ -113,7 +113,9 @@ class IncomingSnapshot:
     is_ack_pending: bool = False
     has_missing_frames: bool = False  # the pending SNAPSHOT_ACK requests a retransmission
 
-    def accept_frame(self, frame_number: int, records: list[ReplicatedRecord], now: int) -> bool:
+    def add_frame_if_in_order(
+        self, frame_number: int, records: list[ReplicatedRecord], now: int
+    ) -> bool:
         """Add a received snapshot frame to the running record count and checksum.
 
         Return False if the frame is out of order and must be ignored.
@@ -233,11 +235,11 @@ def choose_snapshot_source(
     peers_due_for_sync: list[int],
     synced_peers: set[int],
     snapshot_count_by_peer: dict[int, int],
-    has_baseline: bool,
+    has_complete_copy: bool,
 ) -> int:
     """Return the peer from which to request the next data snapshot, or 0 if there is none.
 
-    A node without a complete copy of the data (`has_baseline` is False) chooses among
+    A node without a complete copy of the data (`has_complete_copy` is False) chooses among
     `synced_peers`, if there are any. Otherwise the candidates are `peers_due_for_sync`, the peers
     with which a data comparison is due.
 
@@ -245,7 +247,9 @@ def choose_snapshot_source(
     `node`, so that nodes that join together choose different peers.
     """
     candidates = (
-        sorted(synced_peers) if not has_baseline and synced_peers else sorted(peers_due_for_sync)
+        sorted(synced_peers)
+        if not has_complete_copy and synced_peers
+        else sorted(peers_due_for_sync)
     )
     if not candidates:
         return 0

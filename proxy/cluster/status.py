@@ -144,7 +144,7 @@ def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
         - sender.acked_backlog_position
         if sender.is_sending_changes
         else None,
-        "lag_ms": sender.ack_wait_ms(now),
+        "lag_ms": sender.time_waiting_for_ack_ms(now),
         "equal_ms_ago": now - link.checksums_matched_at if link.checksums_matched_at >= 0 else None,
         "trouble": link.replication_stall_reason,
     }

@@ -10,7 +10,9 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import ReplicatedRecord
 from proxy.versions.record_codec import RecordCodec
 
-CHANGES_LOST_SENTINEL = -1  # result of `ReplicatedTables.read_changes` when a full rescan is needed
+CHANGES_LOST_SENTINEL = (
+    -1
+)  # result of `ReplicatedTables.encode_unread_changes` when a full rescan is needed
 
 
 class RecordExpiryCutoffs(NamedTuple):
@@ -37,7 +39,7 @@ class ReplicatedTables(Protocol):
         The new set replaces the previous one.
         """
 
-    def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
+    def encode_unread_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         """Pass the current state of up to `limit` locally changed records to `encoder`.
 
         The changes come from the shared log of table writes (the change ring). Return the number of
@@ -53,14 +55,14 @@ class ReplicatedTables(Protocol):
         """Load the memory of these records into the CPU cache before they are merged, for speed."""
 
     def merge_peer_record(
-        self, table: int, key: bytes, body: bytes, cutoffs: RecordExpiryCutoffs
+        self, table: int, key: bytes, body: bytes, expiry_cutoffs: RecordExpiryCutoffs
     ) -> bytes | None:
         """Merge a peer's copy of a record (`body`) into the local one.
 
-        Return the stored result, or None if nothing changed. `cutoffs` holds the limits that decide
-        which records and deletion markers (tombstones) count as expired.
+        Return the stored result, or None if nothing changed. `expiry_cutoffs` holds the limits that
+        decide which records and deletion markers (tombstones) count as expired.
 
-        If `TableFull`, `LockTimeout` or `RecordVersionForDeltaMissing` is raised, the local record
+        If `TableFull`, `LockTimeout` or `MissingDeltaBaseError` is raised, the local record
         is unchanged.
         """
 
@@ -69,5 +71,5 @@ class ReplicatedTables(Protocol):
         the cursor at which to continue.
 
         Cursor 0 marks both the start and the end. A record that changes during the scan may be
-        missed, but `read_changes` reports it.
+        missed, but `encode_unread_changes` reports it.
         """

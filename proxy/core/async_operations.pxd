@@ -8,7 +8,7 @@ cdef class AsyncOperation(TimerOwner):
     cdef public object result
     cdef public object waiter
     cdef public RunningAsyncOperations operation_tracker
-    cdef init_as_not_started(self)
+    cdef init_fields(self)
     cpdef object outcome(self)
     @cython.locals(tracker=RunningAsyncOperations)
     cpdef finish(self, object result)
@@ -20,7 +20,7 @@ cdef class RunningAsyncOperations:
     cdef readonly object counters
     cdef readonly int count
     cpdef bint try_add_with_timeout(
-        self, AsyncOperation pending, double timeout_s, double now
+        self, AsyncOperation operation, double timeout_s, double now
     ) except *
     cpdef on_operation_finished(self)
     cpdef on_operation_timed_out(self)

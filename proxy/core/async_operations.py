@@ -33,8 +33,8 @@ _MAX_TIMEOUT_ROUNDED_TO_TENTHS_S = 10.0  # shorter deadlines are rounded to tent
 class AsyncOperationWaiter(Protocol):
     """Interface of an object that is resumed when an asynchronous operation completes."""
 
-    def resume(self, pending: AsyncOperation) -> None:
-        """Continue the suspended work, because the awaited operation `pending` has completed."""
+    def resume(self, operation: AsyncOperation) -> None:
+        """Continue the suspended work, because the awaited operation `operation` has completed."""
 
 
 class AsyncOperation(TimerOwner):
@@ -44,9 +44,9 @@ class AsyncOperation(TimerOwner):
     """
 
     def __init__(self) -> None:
-        self.init_as_not_started()
+        self.init_fields()
 
-    def init_as_not_started(self) -> None:
+    def init_fields(self) -> None:
         """Initialise the operation as not yet started. Subclasses call this instead of
         `super().__init__`, which is slow in compiled code.
         """
@@ -103,21 +103,21 @@ class RunningAsyncOperations:
         self.counters = counters
         self.count = 0
 
-    def try_add_with_timeout(self, pending: AsyncOperation, timeout_s: float, now: float) -> bool:
+    def try_add_with_timeout(self, operation: AsyncOperation, timeout_s: float, now: float) -> bool:
         """Register an asynchronous operation, and let it time out after about `timeout_s` seconds.
 
-        Return False if too many operations are pending already; `pending` then completes at once as
-        timed out. The timeout is rounded with `rounded_timeout_s`, because each distinct duration
-        needs its own timer queue.
+        Return False if too many operations are pending already; `operation` then completes at once
+        as timed out. The timeout is rounded with `rounded_timeout_s`, because each distinct
+        duration needs its own timer queue.
         """
         if self.count >= MAX_PENDING_POLICY_LOOKUPS:
             self.counters.add(ASYNC_LOOKUPS_REJECTED, 1)
-            pending.finish(TIMED_OUT)
+            operation.finish(TIMED_OUT)
             return False
         self.count += 1
-        pending.is_operation_running = True
-        pending.operation_tracker = self
-        self.timers.start(now, rounded_timeout_s(timeout_s), pending, 0)
+        operation.is_operation_running = True
+        operation.operation_tracker = self
+        self.timers.start(now, rounded_timeout_s(timeout_s), operation, 0)
         return True
 
     def on_operation_finished(self) -> None:

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.dialog.nat cimport real_address_for_contact
+from proxy.dialog.nat cimport nat_address_for_contact
 from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target
 from proxy.core.forwarding cimport ForwardingState
@@ -16,7 +16,7 @@ cdef int RESOLVING_DNS, PROXY_AUTHENTICATE
 cdef int RESPONSE_TIMEOUT_TIMER_ID, SIP_PORT, TIMER_C, TIMER_C_FIRED, INVITE_RING_TIMEOUTS
 cdef int WWW_AUTHENTICATE
 
-cdef class BranchOwner:
+cdef class BranchEventHandler:
     cdef readonly WorkerContext worker
     cdef readonly ForwardingState forwarding
     cdef public int final_status
@@ -30,7 +30,7 @@ cdef class BranchOwner:
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
     cpdef on_branch_resolved(self, Branch branch, object dns_result)
-    cpdef on_no_response_yet(self, double now)
+    cpdef on_branch_response_overdue(self, double now)
     cpdef on_branch_failed(self, Branch branch, int status, double now)
     cpdef on_response_timeout(self, Branch branch, double now)
     cpdef abandon_branch(self, Branch branch, double now)
@@ -47,7 +47,7 @@ cdef class Branch(TransactionUser):
     cdef public tuple response_header_edits
     cdef public bint has_provisional_response
     cdef public double ringing_since
-    cdef public BranchOwner fork
+    cdef public BranchEventHandler fork
     cdef readonly int max_breadth
     cdef public int state
     cdef public Transaction client_transaction
@@ -64,8 +64,8 @@ cdef class Branch(TransactionUser):
     cdef public bytes via_branch, failure_response
     cdef public Address destination
     cdef public object callback_instead_of_resending
-    cdef init_branch(self, BranchOwner fork, Target target, int max_breadth)
-    @cython.locals(fork=BranchOwner)
+    cdef init_branch(self, BranchEventHandler fork, Target target, int max_breadth)
+    @cython.locals(fork=BranchEventHandler)
     cdef int note_provisional_response(self, int status, double now) except -1
     @cython.locals(remaining_s=double, layer=TransactionLayer)
     cpdef schedule_timer_c(self, WorkerContext worker, double now)

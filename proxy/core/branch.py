@@ -20,7 +20,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.reply import ReplyRewriter
-from proxy.dialog.nat import real_address_for_contact
+from proxy.dialog.nat import nat_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
 from proxy.limits.bounds import MAX_BRANCHES
@@ -40,7 +40,7 @@ STATUS_FLOW_FAILED = 430  # RFC 5626 §11.6
 _UNREACHABLE_STATUSES = (408, STATUS_FLOW_FAILED)
 
 
-class BranchOwner:
+class BranchEventHandler:
     """The interface through which a branch reports its events to the fork that it belongs to.
 
     It also declares the state that all branches share. `Fork` is the implementation.
@@ -77,7 +77,7 @@ class BranchOwner:
     def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Handle the result of a branch's DNS lookup."""
 
-    def on_no_response_yet(self, now: float) -> None:
+    def on_branch_response_overdue(self, now: float) -> None:
         """Handle a branch whose request has had no response for some time. This is not a timeout:
         the branch keeps waiting.
         """
@@ -98,7 +98,7 @@ class BranchOwner:
 class Branch(TransactionUser):
     """One branch of a fork: a target, its resolved addresses and the client transaction."""
 
-    def init_branch(self, fork: BranchOwner, target: Target, max_breadth: int) -> None:
+    def init_branch(self, fork: BranchEventHandler, target: Target, max_breadth: int) -> None:
         """Initialise a new branch of `fork` that goes to `target`. This method replaces `__init__`,
         whose arguments are slower to pass in compiled code.
         """
@@ -112,7 +112,7 @@ class Branch(TransactionUser):
         self.response_header_edits: tuple[tuple[int, bytes | None], ...] = ()
         self.has_provisional_response = False
         self.ringing_since = 0.0  # time of the first 18x that counts as ringing
-        self.fork: BranchOwner | None = fork
+        self.fork: BranchEventHandler | None = fork
         self.max_breadth = max_breadth
         self.state = RESOLVING_DNS
         self.client_transaction: Transaction | None = None
@@ -167,11 +167,11 @@ class Branch(TransactionUser):
         if fork is not None and self.state == RESOLVING_DNS:
             fork.on_branch_resolved(self, dns_result)
 
-    def on_slow_response(self, client: Transaction, now: float) -> None:
+    def on_response_overdue(self, client_transaction: Transaction, now: float) -> None:
         """Notify the fork that the client transaction still has no response."""
         fork = self.fork
-        if client is self.client_transaction and fork is not None:
-            fork.on_no_response_yet(now)
+        if client_transaction is self.client_transaction and fork is not None:
+            fork.on_branch_response_overdue(now)
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Clear this branch's reference to its `Fork` when its client transaction is removed,
@@ -311,7 +311,7 @@ def responder_nat_address(response: Message, target: Target, destination: Addres
         or (not target.received and uri_has_host(value, destination.host))
     ):
         return b""
-    return real_address_for_contact(
+    return nat_address_for_contact(
         contact_uri(value), target.uri if target.received else b"", destination
     )
 

@@ -29,7 +29,7 @@ _SEND_CANCEL_TIMER_ID = 1  # timer ID
 RequestBuilder = Callable[[str, bytes, bytes], bytes]
 
 
-def ignore_status(status: int) -> None:
+def noop_status_callback(status: int) -> None:
     """Do nothing; this is the result callback for requests whose final status is not needed."""
 
 
@@ -208,5 +208,5 @@ class UacRequest(TransactionUser):
         if not self.is_finished:
             self.is_finished = True
             # break a possible reference cycle
-            callback, self.final_status_callback = self.final_status_callback, ignore_status
+            callback, self.final_status_callback = self.final_status_callback, noop_status_callback
             callback(status)

@@ -26,7 +26,7 @@ from proxy.transaction.layer import TransactionLayer
 from proxy.versions.hlc import HybridClock
 
 if TYPE_CHECKING:
-    from proxy.core.next_hop.large_requests import LargeRequestTcpSelector
+    from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
     from proxy.registrar.nat_pings import NatPingScheduler
 
 
@@ -125,7 +125,7 @@ class WorkerContext:
         self.nat_ping_scheduler: NatPingScheduler | None = None  # set if NAT keepalives are sent
         self.open_connection_tables: FlowTables | None = None  # open connections; None: UDP only
         # switches large requests to TCP
-        self.tcp_selector_for_large_requests: LargeRequestTcpSelector | None = None
+        self.tcp_selector_for_large_requests: TcpFallbackForLargeRequests | None = None
         self.dialog_tracker: DialogTracker | None = None  # None: dialog tracking is off
 
     @property

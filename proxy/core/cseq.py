@@ -13,7 +13,7 @@ CSEQ_OFFSET_ROUTE_PARAM = b";callee-cseq="
 MAX_CSEQ_OFFSET = MAX_CHALLENGES  # each challenge of a gateway adds 1
 
 
-def increase_cseq(forwarding: ForwardingState, increment: int) -> None:
+def increase_cseq(forwarding_state: ForwardingState, increment: int) -> None:
     """Increase a forwarded request's CSeq by `increment`, e.g. to resend it with credentials.
 
     The original CSeq is restored in the responses before they are forwarded. An `increment` of 0
@@ -23,12 +23,12 @@ def increase_cseq(forwarding: ForwardingState, increment: int) -> None:
     The initial INVITE of a tracked call also carries the increment in its Record-Route, for nodes
     that lack the dialog record.
     """
-    message = forwarding.message
-    forwarding.original_cseq = message.cseq
+    message = forwarding_state.message
+    forwarding_state.original_cseq = message.cseq
     value = b"%d %b" % (message.cseq + increment, message.method.encode())
-    forwarding.header_changes().set_line_value(message.first_header_index(CSEQ), value)
-    if forwarding.is_invite and forwarding.dialog is not None and not message.to_tag:
-        forwarding.extra_route_params = (
+    forwarding_state.header_changes().set_line_value(message.first_header_index(CSEQ), value)
+    if forwarding_state.is_invite and forwarding_state.dialog is not None and not message.to_tag:
+        forwarding_state.extra_route_params = (
             b"%b%d" % (CSEQ_OFFSET_ROUTE_PARAM, increment) if increment > 0 else b""
         )
 
@@ -42,11 +42,11 @@ def read_cseq_offset(route: bytes) -> int:
     return shift if shift <= MAX_CSEQ_OFFSET else 0
 
 
-def outgoing_cseq(forwarding: ForwardingState) -> int:
+def outgoing_cseq(forwarding_state: ForwardingState) -> int:
     """Return the CSeq number with which a request is forwarded, after this server has changed
     it.
     """
-    return int(forwarding.header_changes().changed_value(CSEQ).split()[0])
+    return int(forwarding_state.header_changes().changed_value(CSEQ).split()[0])
 
 
 def response_with_cseq(message: Message, cseq: int) -> Message:

@@ -6,4 +6,4 @@ from proxy.core.targets cimport target_for_request_uri
 from proxy.registrar.lookup cimport Target
 
 @cython.locals(target=Target, feature=Feature)
-cpdef Target default_target(ForwardingState forwarding, bint has_own_route)
+cpdef Target find_default_target(ForwardingState forwarding_state, bint has_own_route)

@@ -222,7 +222,7 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     stats = worker.counters
     stats.add(RESPONSES_RECEIVED, 1)
     stats.add(STATEFUL_RESPONSES_RECEIVED, 1)
-    layer.reserve_capacity(client, end)
+    layer.account_for_message_size(client, end)
     if status > 100:
         datagram = PyBytes_FromStringAndSize(NULL, via_start + offsets.body_end - via_end)
         out = PyBytes_AS_STRING(datagram)

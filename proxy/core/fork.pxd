@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.cseq cimport response_with_cseq
-from proxy.core.hooks cimport DialogObserver, Feature, get_topology_filter
+from proxy.core.hooks cimport DialogObserver, Feature, get_topology_hiding_hooks
 from proxy.registrar.lookup cimport Target
 from proxy.core.branch cimport Branch, group_by_q
 from proxy.core.response_context cimport ResponseContext
@@ -26,27 +26,27 @@ cdef int RESPONSE_TIMEOUT_TIMER_ID
 cdef int CLIENT_TRANSACTIONS_CREATED, REJECTED_AT_TRANSACTION_LIMIT
 cdef bytes EMPTY_BYTES
 
-cdef class ForkOwner(TransactionUser):
+cdef class ForkResultHandler(TransactionUser):
     cpdef on_all_branches_failed(self, Fork fork, double now)
     cpdef on_fork_succeeded(self, Fork fork, double now)
-    cpdef on_peer_takeover(self)
+    cpdef on_call_taken_over_by_peer(self)
 
 cdef class Fork(ResponseContext):
     cdef public bytes cancel_reason_headers
-    cdef public ForkOwner owner
+    cdef public ForkResultHandler owner
     cdef public list untried_q_value_groups
     cdef public int q_groups_sharing_max_breadth
     cdef public int open_branch_count
     cdef public double response_timeout_s
     cdef public bint continues_after_6xx
     cdef init_fork(
-        self, ForkOwner owner, WorkerContext worker, ForwardingState forwarding,
+        self, ForkResultHandler owner, WorkerContext worker, ForwardingState forwarding_state,
         Transaction server_transaction
     )
     @cython.locals(groups=list)
     cpdef start(self, list targets, double now)
     @cython.locals(breadth=int)
-    cpdef start_single_target(self, Target target, double now)
+    cpdef forward_to_target(self, Target target, double now)
     @cython.locals(breadth=int, group=list)
     cpdef _start_next_q_value_group(self, double now)
     @cython.locals(branch=Branch)
@@ -84,21 +84,23 @@ cdef class Fork(ResponseContext):
     cdef bint _end_if_other_worker_has_call(self, double now) except *
     @cython.locals(branch=Branch)
     cdef list _branches_without_response(self)
-    @cython.locals(branch=Branch, owner=ForkOwner)
-    cpdef end_without_response(self, int status, double now)
+    @cython.locals(branch=Branch, owner=ForkResultHandler)
+    cpdef end_without_responding_upstream(self, int status, double now)
     cpdef time_out_open_branches(self, double now)
     @cython.locals(branch=Branch)
-    cpdef expire_open_branches(self, double now, bint awaits_487)
+    cpdef time_out_pending_branches(self, double now, bint awaits_487)
     @cython.locals(has_next_address=bint, client=Transaction, successor=Branch)
     cpdef on_response_timeout(self, Branch branch, double now)
     cdef _expire_branch(self, Branch branch, double now)
     cdef start_response_timer(self, Branch branch, double seconds, double now)
     @cython.locals(worker=WorkerContext)
     cpdef start_branch_timers(self, Branch branch, double now)
-    @cython.locals(branch=Branch, owner=ForkOwner, layer=TransactionLayer, client=Transaction)
-    cpdef drop_silently(self)
-    cpdef bint drop_if_another_worker_took_over(self) except -1
-    @cython.locals(owner=ForkOwner)
+    @cython.locals(
+        branch=Branch, owner=ForkResultHandler, layer=TransactionLayer, client=Transaction
+    )
+    cpdef discard_without_sending(self)
+    cpdef bint discard_if_owned_by_another_worker(self) except -1
+    @cython.locals(owner=ForkResultHandler)
     cpdef on_no_open_branches(self, double now)
     cpdef abandon_branch(self, Branch branch, double now)
     @cython.locals(branch=Branch, is_any_pending=bint, cancel=bytes)
@@ -109,7 +111,7 @@ cdef class Fork(ResponseContext):
     @cython.locals(count=int, target=Target, earlier_target=Target, earlier_branch=Branch)
     cpdef int count_earlier_branches_to_target(self, Branch branch) except -1
     @cython.locals(forwarding=ForwardingState)
-    cpdef on_no_response_yet(self, double now)
+    cpdef on_branch_response_overdue(self, double now)
     @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, listener=int)
     cpdef _send_cancel(
         self, Transaction invite_transaction, Message request, Address address, object timer_owner,

@@ -27,11 +27,11 @@ from proxy.core.branch_states import (
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import outgoing_cseq, response_with_cseq
 from proxy.core.forwarding import ForwardingState
-from proxy.core.hooks import get_topology_filter
+from proxy.core.hooks import get_topology_hiding_hooks
 from proxy.core.loop_detection import spiral_count
 from proxy.core.next_hop.flows import phone_address_after_reconnect
 from proxy.core.next_hop.locate import NextHopResult
-from proxy.core.privacy import has_privacy_header, identity_removal_edits
+from proxy.core.privacy import edits_to_remove_asserted_identity, has_privacy_header
 from proxy.core.response_context import ResponseContext
 from proxy.core.targets import check_destination_allowed
 from proxy.errors import BadMessage, NextHopUnreachable
@@ -64,7 +64,7 @@ _CANCEL_REASON_AFTER_6XX_FORMAT = b'Reason: SIP;cause=%d;text="%b"\r\n'
 _FREED_REQUEST_PLACEHOLDER = cast("ForwardingState", None)
 
 
-class ForkOwner(TransactionUser):
+class ForkResultHandler(TransactionUser):
     """The interface of the object that started a fork, normally the request being forwarded. The
     fork notifies it of success, failure or a takeover by another node.
     """
@@ -75,7 +75,7 @@ class ForkOwner(TransactionUser):
     def on_fork_succeeded(self, fork: Fork, now: float) -> None:
         """Handle the success of the fork, after its first 2xx was forwarded."""
 
-    def on_peer_takeover(self) -> None:
+    def on_call_taken_over_by_peer(self) -> None:
         """Stop handling the request, because another cluster node has taken over its call."""
 
 
@@ -84,28 +84,28 @@ class Fork(ResponseContext):
 
     def init_fork(
         self,
-        owner: ForkOwner,
+        owner: ForkResultHandler,
         worker: WorkerContext,
-        forwarding: ForwardingState,
+        forwarding_state: ForwardingState,
         server_transaction: Transaction,
     ) -> None:
         """Initialise a new fork without branches. It replaces `__init__`, whose arguments are
         slower to pass in compiled code.
         """
         self.worker = worker
-        self.forwarding = forwarding
+        self.forwarding = forwarding_state
         self.server_transaction = server_transaction
         self.branches = []
         self.final_status = 0
         self.cancelled = False
         self.cancel_reason_headers = b""  # Reason header lines for our CANCELs (RFC 3326)
-        self.original_cseq = forwarding.original_cseq
-        self.is_invite = forwarding.is_invite
-        self.is_in_dialog = len(forwarding.message.to_tag) > 0
+        self.original_cseq = forwarding_state.original_cseq
+        self.is_invite = forwarding_state.is_invite
+        self.is_in_dialog = len(forwarding_state.message.to_tag) > 0
         self.dialog_key = self.dialog_id = EMPTY_BYTES
         self.dialog_observer = None  # set if the dialog is tracked
         self.response_rewriter = None
-        self.owner: ForkOwner | None = owner
+        self.owner: ForkResultHandler | None = owner
         # untried groups of equal q, the best last
         self.untried_q_value_groups: list[list[Target]] | None = None
         self.q_groups_sharing_max_breadth = 1  # number of serial groups that share Max-Breadth
@@ -113,7 +113,7 @@ class Fork(ResponseContext):
         self.status_not_counted_as_ringing = 0
         self.first_branch_index_for_best_response = 0  # earlier failures are ignored
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
-        self.hides_topology = forwarding.topology_hiding_state is not None
+        self.hides_topology = forwarding_state.topology_hiding_state is not None
         self.response_timeout_s = 0.0  # per-address response timeout in seconds, set by the policy
         self.forwarding_attempt_number = 0
         self.final_response_deadline_ms = 0
@@ -145,7 +145,7 @@ class Fork(ResponseContext):
             self.q_groups_sharing_max_breadth = len(groups)
         self._start_next_q_value_group(now)
 
-    def start_single_target(self, target: Target, now: float) -> None:
+    def forward_to_target(self, target: Target, now: float) -> None:
         """Forward the request to a single target; a fast path for `start`."""
         breadth = self.forwarding.max_breadth()
         self.open_branch_count += 1
@@ -358,7 +358,7 @@ class Fork(ResponseContext):
         """
         status = message.status
         if message.via_count == 1:
-            message = get_topology_filter(self.worker).restore_response(message)
+            message = get_topology_hiding_hooks(self.worker).undo_hiding_in_response(message)
             self.hides_topology = self.hides_topology or message.via_count > 1
         if self.original_cseq:
             message = response_with_cseq(message, self.original_cseq)
@@ -369,7 +369,7 @@ class Fork(ResponseContext):
             if status < 300 and client is not None and message.has(CONTACT):
                 self.store_callee_nat_address(message, branch, client)
             if has_privacy_header(message):
-                privacy_edits = identity_removal_edits(
+                privacy_edits = edits_to_remove_asserted_identity(
                     self.worker, message, self.server_transaction.address
                 )
                 branch.response_header_edits = (*branch.response_header_edits, *privacy_edits)
@@ -515,7 +515,7 @@ class Fork(ResponseContext):
                 self.dialog_observer is not None
                 and self.dialog_observer.has_peer_node_sent_final_response(self)
             ):
-                self.drop_silently()
+                self.discard_without_sending()
                 return
             if self._branches_without_response():
                 # before `_end_if_other_worker_has_call`, which stops dialog updates
@@ -545,7 +545,7 @@ class Fork(ResponseContext):
 
     # -- upstream ---------------------------------------------------------------------------
 
-    def on_no_response_yet(self, now: float) -> None:
+    def on_branch_response_overdue(self, now: float) -> None:
         """Handle a branch that has had no response for some time.
 
         For a non-INVITE request, send one 100 Trying upstream (RFC 4320 §4.1).
@@ -561,7 +561,9 @@ class Fork(ResponseContext):
                 forwarding.message, 100, b"Trying", b"", b"", b"", forwarding.top_via, False
             )
             if forwarding.topology_hiding_state is not None:
-                trying = get_topology_filter(self.worker).rewrite_local_response(forwarding, trying)
+                trying = get_topology_hiding_hooks(self.worker).hide_topology_in_generated_response(
+                    forwarding, trying
+                )
             self.server_transaction.send_response(100, trying, now)
 
     def forward_best_response(self, now: float) -> None:
@@ -571,7 +573,7 @@ class Fork(ResponseContext):
             best = self.best_failed_branch()
             self._send_best_failure_response(best, now)
             if self.dialog_observer is not None:
-                self.dialog_observer.on_fork_failed(self, best)
+                self.dialog_observer.on_all_branches_failed(self, best)
             self.discard_failure_responses()
         self.response_rewriter = None
 
@@ -603,14 +605,14 @@ class Fork(ResponseContext):
             if status < 300:
                 self.cancel_reason_headers = _COMPLETED_ELSEWHERE_REASON_HEADER
             if self.dialog_observer is not None:
-                self.dialog_observer.on_fork_failed(
+                self.dialog_observer.on_all_branches_failed(
                     self, self.best_failed_branch() if self.branches else None
                 )
             self.discard_failure_responses()
             self.untried_q_value_groups = None
             self._cancel_open_branches(now)
 
-    def drop_if_another_worker_took_over(self) -> bool:
+    def discard_if_owned_by_another_worker(self) -> bool:
         """Discard this fork and return True if another worker or node has taken over its call."""
         if (
             self.dialog_observer is None
@@ -618,10 +620,10 @@ class Fork(ResponseContext):
             or not self.dialog_observer.is_call_owned_by_other_worker_or_node(self)
         ):
             return False
-        self.drop_silently()
+        self.discard_without_sending()
         return True
 
-    def drop_silently(self) -> None:
+    def discard_without_sending(self) -> None:
         """Free an unfinished fork without sending anything or changing its dialog record.
 
         Its branches keep ringing for the worker or node that continues the call.
@@ -643,7 +645,7 @@ class Fork(ResponseContext):
                     layer.abandon_transaction(client)
         layer.abandon_transaction(self.server_transaction)
         if owner is not None:
-            owner.on_peer_takeover()
+            owner.on_call_taken_over_by_peer()
 
     def _end_if_other_worker_has_call(self, now: float) -> bool:
         """End this fork and return True if another worker or node now handles the call.
@@ -657,7 +659,7 @@ class Fork(ResponseContext):
         this node has received only failures other than 6xx, the other node continues the call with
         the phones that are still ringing.
         """
-        if self.drop_if_another_worker_took_over():
+        if self.discard_if_owned_by_another_worker():
             return True
         observer = self.dialog_observer
         if observer is None or self.final_status or self.cancelled:
@@ -668,11 +670,11 @@ class Fork(ResponseContext):
             if (branch.has_provisional_response and branch.state != FINAL_RESPONSE_RECEIVED)
             or (branch.status >= 600 and not self.continues_after_6xx)
         ]
-        if not observer.does_peer_node_receive_responses(
+        if not observer.are_responses_routed_to_anycast_peer(
             self.forwarding, len(responding) > 0, self._branches_without_response()
         ):
             return False
-        self.end_without_response(200, now)
+        self.end_without_responding_upstream(200, now)
         return True
 
     def _branches_without_response(self) -> list[Branch]:
@@ -696,7 +698,7 @@ class Fork(ResponseContext):
             and branch.response is None
         ]
 
-    def end_without_response(self, status: int, now: float) -> None:
+    def end_without_responding_upstream(self, status: int, now: float) -> None:
         """End the fork without sending a final response upstream, because another anycast node
         handles the call.
 
@@ -711,7 +713,7 @@ class Fork(ResponseContext):
         self.end_with_status(status, now)
         self.worker.transaction_layer.abandon_transaction(self.server_transaction)
         if owner is not None:
-            owner.on_peer_takeover()
+            owner.on_call_taken_over_by_peer()
 
     def time_out_open_branches(self, now: float) -> None:
         """Give up all unanswered branches, because the timeout that the policy gave `relay()`
@@ -723,9 +725,9 @@ class Fork(ResponseContext):
         ):
             return
         if not self._end_if_other_worker_has_call(now):
-            self.expire_open_branches(now, False)
+            self.time_out_pending_branches(now, False)
 
-    def expire_open_branches(self, now: float, awaits_487: bool) -> None:
+    def time_out_pending_branches(self, now: float, awaits_487: bool) -> None:
         """Fail all unanswered branches with 408, and send CANCEL on those of an INVITE.
 
         With `awaits_487`, a branch that has had a provisional response is only cancelled. It stays
@@ -782,7 +784,7 @@ class Fork(ResponseContext):
         """Stop waiting for a branch that sent no final response after CANCEL (RFC 3261 §9.1). A
         late 2xx is then forwarded statelessly.
         """
-        if self.drop_if_another_worker_took_over():
+        if self.discard_if_owned_by_another_worker():
             return
         client = branch.client_transaction
         self.close_branch(branch, 487 if self.cancelled else 408, None, now)

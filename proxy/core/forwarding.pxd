@@ -1,7 +1,7 @@
 cimport cython
 from proxy.registrar.lookup cimport Target
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.nat cimport caller_real_address
+from proxy.dialog.nat cimport caller_nat_address
 from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.core.signing.flow_token cimport (
     contact_with_address, flow_token, nat_address_from_flow_tokens,
@@ -79,9 +79,9 @@ cdef class ForwardingState:
     cpdef HeaderChanges header_changes(self)
     cpdef rewrite_dialog_header(self, int header, bytes value)
     cpdef set_request_uri(self, bytes uri)
-    cdef remove_sole_own_route(self, bytes did, bytes flow_tokens)
-    cpdef bytes recipient_nat_address(self, bytes contact)
-    @cython.locals(message=Message, index=int, real_address=bytes, contact=bytes)
+    cdef remove_single_route_header(self, bytes dialog_id, bytes flow_tokens)
+    cpdef bytes nat_address_from_flow_token(self, bytes contact)
+    @cython.locals(message=Message, index=int, nat_address=bytes, contact=bytes)
     cpdef fix_contact_after_nat_change(self)
     @cython.locals(values=list)
     cpdef list get_remaining_routes(self)
@@ -123,13 +123,13 @@ cdef class ForwardingState:
     @cython.locals(message=Message)
     cdef bint _must_replace_contact(self, Target target) except -1
     @cython.locals(uri=Uri)
-    cdef restore_caller_contact(self)
+    cdef put_caller_contact_in_request_uri(self)
     @cython.locals(
-        signer=BranchAndRouteSigner, call_id=bytes, real_address=bytes, contact=bytes, tokens=bytes
+        signer=BranchAndRouteSigner, call_id=bytes, nat_address=bytes, contact=bytes, tokens=bytes
     )
     cdef bytes _build_route_params(self, Target target)
     @cython.locals(message=Message, name_addrs=list)
-    cpdef rewrite_in_dialog_from_to(self)
+    cpdef rewrite_from_and_to_headers_in_dialog(self)
     cdef _add_record_route_entry(
         self, BytesBuilder header_buffer, bytes route_prefix, bytes r2_param, bytes tokens,
         bytes cookie,

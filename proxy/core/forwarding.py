@@ -24,12 +24,12 @@ from proxy.core.signing.flow_token import (
 from proxy.core.signing.from_to_token import (
     CALLER_CONTACT_TOKEN_PARAM,
     FROM_TO_TOKEN_PARAM,
-    contact_with_host,
-    decode_from_to_token,
-    encode_from_to_token,
+    decrypt_header_values_from_route,
+    encrypt_header_values_for_route,
+    replace_host_in_contact,
 )
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.nat import caller_real_address
+from proxy.dialog.nat import caller_nat_address
 from proxy.dialog.topology_hiding import TopologyHidingState
 from proxy.errors import BadMessage
 from proxy.limits import bounds
@@ -140,18 +140,18 @@ class ForwardingState:
         self.get_loop_hash()
         self.request_uri = uri
 
-    def remove_sole_own_route(self, did: bytes, flow_tokens: bytes) -> None:
+    def remove_single_route_header(self, dialog_id: bytes, flow_tokens: bytes) -> None:
         """Mark the request's only Route value for removal, because it is this server's own.
 
-        `did` and `flow_tokens` are the dialog ID and the flow tokens that the entry carries.
+        `dialog_id` and `flow_tokens` are the dialog ID and the flow tokens that the entry carries.
         """
         self.own_route_count = 1
         self.outgoing_listener = self.listener
         self.remaining_routes = _NO_ROUTES
-        self.dialog_id = did
+        self.dialog_id = dialog_id
         self.flow_tokens = flow_tokens
 
-    def recipient_nat_address(self, contact: bytes) -> bytes:
+    def nat_address_from_flow_token(self, contact: bytes) -> bytes:
         """Return the real (NAT) address of the party to which an in-dialog request is going.
 
         It is taken from the flow token in this server's Route entry. The result is empty if there
@@ -174,8 +174,8 @@ class ForwardingState:
         index = message.first_header_index(CONTACT)
         if index < 0 or message.method not in _TARGET_REFRESH_METHODS:
             return
-        real_address = caller_real_address(message, self.source)
-        if not real_address or (
+        nat_address = caller_nat_address(message, self.source)
+        if not nat_address or (
             self.pending_header_changes is not None
             and self.pending_header_changes.changed_value(CONTACT)
         ):
@@ -190,9 +190,9 @@ class ForwardingState:
                 message.call_id,
                 contact,
             )
-            != real_address
+            != nat_address
         ):
-            self.header_changes().set_line_value(index, contact_with_address(contact, real_address))
+            self.header_changes().set_line_value(index, contact_with_address(contact, nat_address))
 
     def get_remaining_routes(self) -> list[bytes]:
         """Return the Route values that remain after our own are removed."""
@@ -354,7 +354,7 @@ class ForwardingState:
         if self.topology_hiding_state is not None:
             topology = self.worker.features.topology_hiding_filter
             assert topology is not None
-            return topology.build_hidden_branch_request(self, target, branch, listener, max_breadth)
+            return topology.build_outgoing_request(self, target, branch, listener, max_breadth)
         message, identity = self.message, self.worker.server_identity
         changes, own_lines = self.pending_header_changes, target.headers
         if target.methods and asks_for_identity_privacy(message, changes):  # phones are not trusted
@@ -395,7 +395,7 @@ class ForwardingState:
             via = identity.via_prefix(listener, target.our_name)
             if self._must_replace_contact(target):
                 local_hostport = identity.contact_address(listener, target.our_name)
-                contact = contact_with_host(message.header(CONTACT) or b"", local_hostport)
+                contact = replace_host_in_contact(message.header(CONTACT) or b"", local_hostport)
                 edits = (*edits, (message.first_header_index(CONTACT), contact))
         if not edits:
             datagram = build_forwarded_request_fast(
@@ -443,7 +443,7 @@ class ForwardingState:
         It has two entries if caller and callee reach this server at different addresses (RFC 5658).
         """
         message = self.message
-        cookie = self.worker.branch_and_route_signer.route_cookie(
+        cookie = self.worker.branch_and_route_signer.sign_record_route(
             message.call_id, message.from_tag, self.dialog_id
         )
         tokens = self._build_route_params(target)
@@ -490,8 +490,8 @@ class ForwardingState:
             else b""
         )
         listener: Address = worker.server_identity.listeners[self.listener]
-        for feature in worker.features.hooks_for_local_host_name_for_peer:
-            name = name or feature.local_host_name_for_peer(self.source, listener.hostport)
+        for feature in worker.features.hooks_for_host_name_advertised_to_gateway:
+            name = name or feature.host_name_advertised_to_gateway(self.source, listener.hostport)
         return name
 
     def _must_replace_contact(self, target: Target) -> bool:
@@ -511,7 +511,7 @@ class ForwardingState:
             return False
         if not message.to_tag:
             return self.adds_record_route
-        stored_contact = decode_from_to_token(
+        stored_contact = decrypt_header_values_from_route(
             self.worker.branch_and_route_signer,
             message.call_id,
             self.flow_tokens,
@@ -519,7 +519,7 @@ class ForwardingState:
         )
         return self.is_sent_by_caller and stored_contact == [contact_uri(contact)]
 
-    def restore_caller_contact(self) -> None:
+    def put_caller_contact_in_request_uri(self) -> None:
         """Put the caller's real Contact into the Request-URI of an in-dialog request from the
         callee.
 
@@ -530,7 +530,7 @@ class ForwardingState:
         uri = parse_uri(self.request_uri)
         if (uri.host, uri.port) in self.worker.server_identity.advertised_name_by_hostport:
             signer, call_id = self.worker.branch_and_route_signer, self.message.call_id
-            for contact in decode_from_to_token(
+            for contact in decrypt_header_values_from_route(
                 signer, call_id, self.flow_tokens, CALLER_CONTACT_TOKEN_PARAM
             ):
                 self.request_uri = contact
@@ -546,14 +546,14 @@ class ForwardingState:
         if self.cached_route_params_for_caller is None:
             self.cached_route_params_for_caller = b""
             if self.headers_before_rewrite:
-                self.cached_route_params_for_caller = encode_from_to_token(
+                self.cached_route_params_for_caller = encrypt_header_values_for_route(
                     signer, call_id, self._original_and_new_from_to()
                 )
-            real_address = caller_real_address(self.message, self.source)
-            if real_address:
+            nat_address = caller_nat_address(self.message, self.source)
+            if nat_address:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
                 self.cached_route_params_for_caller += flow_token(
-                    signer, CALLER_FLOW_TOKEN_PARAM, call_id, contact, real_address
+                    signer, CALLER_FLOW_TOKEN_PARAM, call_id, contact, nat_address
                 )
         tokens = self.cached_route_params_for_caller
         if self.extra_route_params:
@@ -564,7 +564,9 @@ class ForwardingState:
             )
         if target.our_name and self._must_replace_contact(target):
             contact = contact_uri(self.message.header(CONTACT) or b"")
-            tokens += encode_from_to_token(signer, call_id, [contact], CALLER_CONTACT_TOKEN_PARAM)
+            tokens += encrypt_header_values_for_route(
+                signer, call_id, [contact], CALLER_CONTACT_TOKEN_PARAM
+            )
         return tokens
 
     def _original_and_new_from_to(self) -> list[bytes]:
@@ -583,14 +585,14 @@ class ForwardingState:
                 ]
         return values
 
-    def rewrite_in_dialog_from_to(self) -> None:
+    def rewrite_from_and_to_headers_in_dialog(self) -> None:
         """Rewrite an in-dialog request's From and To to the values that its receiver knows. This is
         needed if the policy changed those headers in the initial request.
         """
         if not contains_text(self.flow_tokens, FROM_TO_TOKEN_PARAM):
             return
         message = self.message
-        name_addrs = decode_from_to_token(
+        name_addrs = decrypt_header_values_from_route(
             self.worker.branch_and_route_signer, message.call_id, self.flow_tokens
         )
         if len(name_addrs) != 4:

@@ -34,7 +34,7 @@ cdef class HeaderChanges:
     cpdef bytes changed_value(self, int header)
 
 @cython.locals(value=bytes, uri=bytes, is_unusable=bint)
-cpdef bytes contact_uri_set_by_policy(HeaderChanges changes, ServerIdentity identity)
+cpdef bytes contact_uri_set_by_policy(HeaderChanges changes, ServerIdentity server_identity)
 cpdef object header_name_key(bytes name)
 cdef int _header_id_of_name(bytes name) except -1
 cdef int _header_id_of_line(bytes line) except -1

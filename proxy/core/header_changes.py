@@ -183,7 +183,9 @@ def change_body(
     return with_body(message, body, content_type if body else b"")
 
 
-def contact_uri_set_by_policy(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
+def contact_uri_set_by_policy(
+    changes: HeaderChanges | None, server_identity: ServerIdentity
+) -> bytes:
     """Return the URI that the policy put into Contact, or empty bytes if there is none.
 
     The result is also empty if the URI is malformed, too long for a dialog record, or points to
@@ -194,7 +196,7 @@ def contact_uri_set_by_policy(changes: HeaderChanges | None, identity: ServerIde
         return b""
     uri = contact_uri(value)
     try:
-        is_unusable = len(uri) > MAX_DIALOG_CONTACT_BYTES or identity.is_ours(parse_uri(uri))
+        is_unusable = len(uri) > MAX_DIALOG_CONTACT_BYTES or server_identity.is_ours(parse_uri(uri))
     except BadMessage:
         return b""
     return b"" if is_unusable else uri

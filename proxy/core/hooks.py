@@ -6,7 +6,7 @@ that is not installed costs one test of an empty tuple or a pointer.
 
 - `Feature`: hooks that any number of features share, called in the order of installation.
 - `DialogObserver`: the one object that follows every message of a tracked call.
-- `TopologyFilter`: the one object that rewrites messages at the edge, and undoes that.
+- `TopologyHidingHooks`: the one object that rewrites messages at the edge, and undoes that.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
-from proxy.core.branch import Branch, BranchOwner
+from proxy.core.branch import Branch, BranchEventHandler
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.registry import HOOK_NAMES, FeatureRegistry
@@ -28,7 +28,7 @@ from proxy.sip.message import Message
 PolicyHandler = Callable[[Any], Coroutine[Any, Any, None]]
 
 
-class InviteRecovery(Protocol):
+class InviteCrashRecovery(Protocol):
     """The stored branches of a ringing INVITE, for resuming it after a worker crash or failover.
 
     The policy runs again for the INVITE (rule R22 in ARCHITECTURE.md). While
@@ -41,7 +41,7 @@ class InviteRecovery(Protocol):
         before a crash or failover, and the policy's next `relay()` call restores this one first.
         """
 
-    def restore_branches_instead_of_forwarding(self, targets: list[Target] | None) -> None:
+    def restore_saved_branches(self, targets: list[Target] | None) -> None:
         """Restore an INVITE's saved branches in place of forwarding the INVITE again.
 
         After a crash or failover, the policy runs a second time. Each of its `relay()` calls then
@@ -70,19 +70,21 @@ class Feature:
     Requests and forks are typed `Any` here because their modules import this one.
     """
 
-    def attach_hooks(self, features: FeatureRegistry) -> None:
+    def attach_hooks(self, feature_registry: FeatureRegistry) -> None:
         """Add this feature to the worker's subscriber list of each hook method that it
         overrides.
         """
         for name in HOOK_NAMES:
             if getattr(type(self), name) is not getattr(Feature, name):
                 setattr(
-                    features, f"hooks_for_{name}", (*getattr(features, f"hooks_for_{name}"), self)
+                    feature_registry,
+                    f"hooks_for_{name}",
+                    (*getattr(feature_registry, f"hooks_for_{name}"), self),
                 )
 
     # -- a request is received --------------------------------------------------------------------
 
-    def on_route_header_without_our_signature(self, request: Any) -> None:
+    def on_unsigned_route_header(self, request: Any) -> None:
         """Handle a request that has no Route entry with a valid signature of this server.
 
         The server signs its Record-Route entries, so such a request has not proved that it belongs
@@ -91,7 +93,7 @@ class Feature:
         """
 
     def on_in_dialog_request(
-        self, forwarding: ForwardingState, policy: PolicyHandler
+        self, forwarding_state: ForwardingState, policy: PolicyHandler
     ) -> PolicyHandler:
         """Choose the coroutine function that routes an in-dialog request.
 
@@ -143,7 +145,7 @@ class Feature:
         """Return True if an address is in the trust domain of RFC 3325."""
         return False
 
-    def local_host_name_for_peer(self, source: Address, socket: bytes) -> bytes:
+    def host_name_advertised_to_gateway(self, source: Address, socket: bytes) -> bytes:
         """Return the host name by which the peer at the address `source`, such as a gateway, knows
         this server. The result is empty if none is configured for that peer.
         """
@@ -168,7 +170,7 @@ class Feature:
         """
         return False
 
-    def target_encoded_in_own_route_entry(self, forwarding: ForwardingState) -> Target | None:
+    def target_from_route_token(self, forwarding_state: ForwardingState) -> Target | None:
         """Return the target of an initial request, if a token in this server's Route entry names
         it.
 
@@ -177,8 +179,8 @@ class Feature:
         """
         return None
 
-    def on_relay_to_default_target(
-        self, forwarding: ForwardingState, target: Target, has_own_route: bool
+    def on_relay_without_explicit_target(
+        self, forwarding_state: ForwardingState, target: Target, has_own_route: bool
     ) -> None:
         """Inspect or adjust the target when the policy calls `relay()` without targets.
 
@@ -186,7 +188,7 @@ class Feature:
         """
 
     def check_destination(
-        self, forwarding: ForwardingState, target: Target, address: Address, is_from_dns: bool
+        self, forwarding_state: ForwardingState, target: Target, address: Address, is_from_dns: bool
     ) -> int:
         """Check whether a request may be sent to `address`, to which `target` has been resolved.
         Return 0 to allow it, or the SIP status code with which the branch fails.
@@ -201,11 +203,11 @@ class Feature:
         If the feature sends a final response here, the request is not forwarded.
         """
 
-    def create_fork(self, forwarding: ForwardingState) -> Any:
+    def create_fork(self, forwarding_state: ForwardingState) -> Any:
         """Return an instance of a `Fork` subclass for this request; None for the plain class."""
         return None
 
-    def on_invite_still_ringing(self, forwarding: ForwardingState, deadline: int) -> bytes:
+    def on_invite_still_ringing(self, forwarding_state: ForwardingState, deadline: int) -> bytes:
         """Handle an INVITE that is still ringing one second after it was forwarded.
 
         A feature can use this hook to store the request for crash recovery. `deadline` is the time
@@ -216,35 +218,36 @@ class Feature:
         """
         return b""
 
-    def on_ringing_ended(self, key: bytes) -> None:
+    def on_ringing_ended(self, invite_key: bytes) -> None:
         """Handle the end of ringing for an INVITE that was earlier reported to this feature as
         still ringing.
 
-        `key` is the value that `on_invite_still_ringing` returned for that INVITE.
+        `invite_key` is the value that `on_invite_still_ringing` returned for that INVITE.
         """
 
-    def on_policy_waits_after_failure(self, fork: Any) -> bytes:
+    def on_policy_suspended_after_failure(self, fork: Any) -> bytes:
         """Handle an INVITE whose branches have all failed while its policy awaits something else.
         This is not called for the initial INVITE of a tracked call.
 
-        Return any bytes that identify the INVITE, to have them passed to `on_policy_wait_ended`.
-        Otherwise return empty bytes.
+        Return any bytes that identify the INVITE, to have them passed to
+        `on_policy_resumed_after_failure`. Otherwise return empty bytes.
         """
         return b""
 
-    def on_policy_wait_ended(self, key: bytes) -> None:
-        """Handle the next relay or the end of the INVITE for which `on_policy_waits_after_failure`
-        returned `key`. The resulting messages have not been sent yet.
+    def on_policy_resumed_after_failure(self, invite_key: bytes) -> None:
+        """Handle the next relay or the end of the INVITE for which
+        `on_policy_suspended_after_failure` returned `invite_key`. The resulting messages have not
+        been sent yet.
         """
 
-    def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
+    def on_all_branches_failed(self, request: Any, fork: Any, now: float) -> bool:
         """Handle the failure of all branches of a forwarded request.
 
         Return True if the feature has started a new attempt, for example with credentials.
         """
         return False
 
-    def on_fork_succeeded(self, forwarding: ForwardingState) -> None:
+    def on_fork_succeeded(self, forwarding_state: ForwardingState) -> None:
         """Handle the first 2xx response of a fork, after it was forwarded upstream."""
 
     # -- a branch to a contact with push parameters starts and ends -------------------------------
@@ -261,13 +264,16 @@ class Feature:
     # -- a message is forwarded without a transaction ---------------------------------------------
 
     def delay_stateless_forwarding(
-        self, message: Message, resume: Callable[[Message], None], receiver: Address | None
+        self,
+        message: Message,
+        resume_callback: Callable[[Message], None],
+        destination: Address | None,
     ) -> bool:
         """Return True to postpone the stateless forwarding of an ACK or response.
 
         A feature may do so to rewrite the SDP first, for example. It must then call the function
-        `resume` with the message to forward. `receiver` is the address to which a response will be
-        sent, and None for an ACK.
+        `resume_callback` with the message to forward. `destination` is the address to which a
+        response will be sent, and None for an ACK.
         """
         return False
 
@@ -281,17 +287,17 @@ class DialogObserver:
         """Install this object as the worker's only dialog observer."""
         features.dialog_observer = self
 
-    def find_dialog(self, forwarding: ForwardingState) -> Dialog | None:
+    def find_dialog(self, forwarding_state: ForwardingState) -> Dialog | None:
         """Return the dialog that a request belongs to or creates; None if none is tracked."""
         return None
 
-    def before_forward(self, forwarding: ForwardingState) -> int:
+    def before_forward(self, forwarding_state: ForwardingState) -> int:
         """Check a request before it is forwarded statefully. Return 0 to allow it, or the status
         code with which to reject it.
         """
         return 0
 
-    def on_invite_rejected(self, forwarding: ForwardingState, status: int) -> None:
+    def on_invite_rejected(self, forwarding_state: ForwardingState, status: int) -> None:
         """Handle a request that was rejected or dropped before any branch was sent. This is meant
         for initial INVITEs, but is also called for other requests.
         """
@@ -304,13 +310,13 @@ class DialogObserver:
         INVITE is not forwarded twice.
         """
 
-    def on_branches_changed(self, fork: BranchOwner) -> None:
+    def on_branches_changed(self, fork: BranchEventHandler) -> None:
         """Handle a new branch of a forwarded INVITE, or the caller's CANCEL of that INVITE.
 
         This is called before the new INVITE or the CANCEL is sent.
         """
 
-    def is_call_owned_by_other_worker_or_node(self, fork: BranchOwner) -> bool:
+    def is_call_owned_by_other_worker_or_node(self, fork: BranchEventHandler) -> bool:
         """Return True if another worker or node now handles the call of an unfinished fork."""
         return False
 
@@ -333,7 +339,7 @@ class DialogObserver:
         return False
 
     def guess_cancel_targets_after_node_failure(
-        self, forwarding: ForwardingState
+        self, forwarding_state: ForwardingState
     ) -> list[tuple[Any, int]]:
         """Guess where to send a CANCEL, when the node that forwarded the INVITE is unreachable.
 
@@ -360,27 +366,32 @@ class DialogObserver:
         return False
 
     def on_response(
-        self, fork: BranchOwner, status: int, message: Message | None, branch: Branch
+        self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch
     ) -> None:
         """Handle a 1xx or 2xx response that was forwarded upstream. `message` is None if the fast
         path forwarded the response without parsing it.
         """
 
-    def on_branch_ended(self, fork: BranchOwner, branch: Branch, message: Message | None) -> None:
+    def on_branch_ended(
+        self, fork: BranchEventHandler, branch: Branch, message: Message | None
+    ) -> None:
         """Handle an INVITE branch that has ended while the caller has no final response yet."""
 
-    def on_fork_succeeded(self, fork: BranchOwner) -> None:
+    def on_fork_succeeded(self, fork: BranchEventHandler) -> None:
         """Handle the first 2xx response to a forwarded request. This is the last chance to read the
         request, because the fork releases it afterwards.
         """
 
-    def on_fork_failed(self, fork: BranchOwner, best_branch: Branch | None) -> None:
+    def on_all_branches_failed(self, fork: BranchEventHandler, best_branch: Branch | None) -> None:
         """Handle a fork that has ended without a 2xx response; `best_branch` is its best
         failure.
         """
 
-    def does_peer_node_receive_responses(
-        self, forwarding: ForwardingState, has_response: bool, unresponsive_branches: list[Branch]
+    def are_responses_routed_to_anycast_peer(
+        self,
+        forwarding_state: ForwardingState,
+        has_response: bool,
+        unresponsive_branches: list[Branch],
     ) -> bool:
         """Return True if the responses to this INVITE arrive at another cluster node, which can
         happen when the nodes share an anycast address. `has_response` is True if this node has
@@ -389,13 +400,13 @@ class DialogObserver:
         """
         return False
 
-    def before_stateless_request(self, forwarding: ForwardingState) -> bool:
+    def before_stateless_forwarding(self, forwarding_state: ForwardingState) -> bool:
         """Inspect an ACK or CANCEL before it is forwarded statelessly. Return False if it was
         handled here and must not be forwarded.
         """
         return True
 
-    def on_ack_sent(self, forwarding: ForwardingState) -> None:
+    def on_ack_sent(self, forwarding_state: ForwardingState) -> None:
         """Update the dialog after its ACK was forwarded."""
 
     def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
@@ -418,7 +429,7 @@ class DialogObserver:
         return False
 
 
-class TopologyFilter:
+class TopologyHidingHooks:
     """Base class of the topology hiding feature.
 
     Its default methods leave messages unchanged. The core and the policy always see messages as
@@ -429,7 +440,7 @@ class TopologyFilter:
         """Install this object as the worker's only topology hiding filter."""
         features.topology_hiding_filter = self
 
-    def restore_request(
+    def undo_hiding_in_request(
         self, request: Message
     ) -> tuple[Message, TopologyHidingState | None] | None:
         """Undo topology hiding in a received request; return None if there is nothing to undo.
@@ -439,24 +450,24 @@ class TopologyFilter:
         """
         return None
 
-    def restore_response(self, response: Message) -> Message:
+    def undo_hiding_in_response(self, response: Message) -> Message:
         """Return a received response with topology hiding undone."""
         return response
 
-    def restore_replaces(self, value: bytes) -> bytes:
+    def unmask_replaces_header(self, value: bytes) -> bytes:
         """Return a Replaces header value with topology hiding undone."""
         return value
 
-    def hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
+    def find_hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
 
         The result is None if there is no such state.
         """
         return None
 
-    def build_hidden_branch_request(
+    def build_outgoing_request(
         self,
-        forwarding: ForwardingState,
+        forwarding_state: ForwardingState,
         target: Target,
         branch: bytes,
         listener: int,
@@ -465,7 +476,7 @@ class TopologyFilter:
         """Build the request for one branch as `ForwardingState.build_branch_request` does, with the
         topology hidden.
 
-        This is called for a request that has `forwarding.topology_hiding_state` set.
+        This is called for a request that has `forwarding_state.topology_hiding_state` set.
         """
         raise NotImplementedError("only a topology filter sets topology_hiding_state")
 
@@ -477,7 +488,9 @@ class TopologyFilter:
         """
         return datagram
 
-    def rewrite_local_response(self, forwarding: ForwardingState, datagram: bytes) -> bytes:
+    def hide_topology_in_generated_response(
+        self, forwarding_state: ForwardingState, datagram: bytes
+    ) -> bytes:
         """Return a locally generated response with topology hiding applied."""
         return datagram
 
@@ -485,10 +498,10 @@ class TopologyFilter:
         """Handle a response that is forwarded statelessly, after topology hiding was undone."""
 
 
-_NULL_TOPOLOGY_FILTER = TopologyFilter()
+_NO_TOPOLOGY_HIDING = TopologyHidingHooks()
 
 
-def get_topology_filter(worker: WorkerContext) -> TopologyFilter:
+def get_topology_hiding_hooks(worker: WorkerContext) -> TopologyHidingHooks:
     """Return the worker's topology hiding filter, or a no-op filter if none is installed."""
-    topology_filter = worker.features.topology_hiding_filter
-    return _NULL_TOPOLOGY_FILTER if topology_filter is None else topology_filter
+    topology_hiding_hooks = worker.features.topology_hiding_filter
+    return _NO_TOPOLOGY_HIDING if topology_hiding_hooks is None else topology_hiding_hooks

@@ -14,7 +14,7 @@ from proxy.sip.headers import Via, parse_via
 MAX_SPIRALS = bounds.MAX_SPIRALS
 
 
-def has_looped(forwarding: ForwardingState, source: Address) -> bool:
+def has_looped(forwarding_state: ForwardingState, source: Address) -> bool:
     """Return True if a request is in a loop (RFC 3261 §16.3 step 4).
 
     It is in a loop if it has come from `source` before, unchanged. The sender is compared so that
@@ -24,17 +24,19 @@ def has_looped(forwarding: ForwardingState, source: Address) -> bool:
     Beyond that it counts as a loop, because AoRs whose contacts point at each other could keep it
     circulating.
     """
-    message = forwarding.message
+    message = forwarding_state.message
     if message.via_count == 1:
         return False  # a request that passed here has at least two Vias
-    if message.via_count > MAX_SPIRALS and spiral_count(forwarding) > MAX_SPIRALS:
+    if message.via_count > MAX_SPIRALS and spiral_count(forwarding_state) > MAX_SPIRALS:
         return True
-    loop_hash = hex_digits(forwarding.get_loop_hash(), 8)
+    loop_hash = hex_digits(forwarding_state.get_loop_hash(), 8)
     values = message.values(VIA)
     for index in range(len(values) - 1):
         if loop_hash in values[index]:
             via = parse_via(values[index])
-            is_own_via = forwarding.worker.server_identity.is_listening_address(via.host, via.port)
+            is_own_via = forwarding_state.worker.server_identity.is_listening_address(
+                via.host, via.port
+            )
             if (
                 is_own_via
                 and via.branch[23:31] == loop_hash
@@ -59,32 +61,32 @@ def _is_same_sender(earlier_via: Via, current_via: Via, source: Address) -> bool
     )
 
 
-def spiral_count(forwarding: ForwardingState) -> int:
+def spiral_count(forwarding_state: ForwardingState) -> int:
     """Return how many times a request has passed this server before."""
     count = 0
-    if forwarding.message.via_count > 1:
-        for value in forwarding.message.values(VIA):
+    if forwarding_state.message.via_count > 1:
+        for value in forwarding_state.message.values(VIA):
             via = parse_via(value)
-            if forwarding.worker.server_identity.is_listening_address(via.host, via.port):
+            if forwarding_state.worker.server_identity.is_listening_address(via.host, via.port):
                 count += 1
     return count
 
 
-def via_branch_before_spiral(forwarding: ForwardingState) -> bytes:
+def original_via_branch_of_spiral(forwarding_state: ForwardingState) -> bytes:
     """Return the Via branch that a spiralling request had when it first arrived here.
 
     The result is empty if the request has not passed this server before. This server's earlier Via
     could be forged, so the signature in its branch is verified.
     """
-    worker = forwarding.worker
-    values = forwarding.message.values(VIA)
+    worker = forwarding_state.worker
+    values = forwarding_state.message.values(VIA)
     for index in range(len(values) - 1, 0, -1):
         via = parse_via(values[index - 1])
         if worker.server_identity.is_listening_address(via.host, via.port):
             next_via = parse_via(values[index])
             _, origin = response_destination(via, next_via)
             if worker.branch_and_route_signer.verify_via_branch(
-                via.branch, next_via.branch, origin, forwarding.message
+                via.branch, next_via.branch, origin, forwarding_state.message
             ):
                 return next_via.branch
     return b""

@@ -10,14 +10,14 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from proxy.core.default_target import default_target
+from proxy.core.default_target import find_default_target
 from proxy.core.hooks import PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.relay_outcome import RelayOutcome
+from proxy.core.relay_future import RelayFuture
 from proxy.core.stateless import (
-    forward_ack_by_default,
+    forward_ack_without_policy,
     handle_unmatched_ack,
-    report_ack_sent,
+    notify_dialog_tracker_of_ack,
     send_stateless_request,
 )
 from proxy.limits.bounds import MAX_EXPECTED_FAILURE_ACKS
@@ -29,7 +29,7 @@ _STATUS_FORWARDED: Final = 200
 _STATUS_NOT_FORWARDED: Final = 500
 
 
-class PolicyAckRouter:
+class UnmatchedAckDispatcher:
     """Passes the ACKs that match no transaction to the policy."""
 
     def __init__(self) -> None:
@@ -48,13 +48,17 @@ class PolicyAckRouter:
             if len(branches) > MAX_EXPECTED_FAILURE_ACKS:
                 del branches[next(iter(branches))]
 
-    def on_ack(self, ack: ProxyRequest, policy: PolicyHandler, may_rewrite_from: bool) -> None:
-        """Handle an ACK that matches no transaction. `may_rewrite_from` is True if the policy may
-        have changed the From of its INVITE.
+    def on_ack(
+        self, ack: ProxyRequest, policy: PolicyHandler, may_rewrite_from_header: bool
+    ) -> None:
+        """Handle an ACK that matches no transaction. `may_rewrite_from_header` is True if the
+        policy may have changed the From of its INVITE.
         """
-        handle_unmatched_ack(ack, partial(self._route, policy, may_rewrite_from))
+        handle_unmatched_ack(ack, partial(self._route, policy, may_rewrite_from_header))
 
-    def _route(self, policy: PolicyHandler, may_rewrite_from: bool, ack: ProxyRequest) -> None:
+    def _route(
+        self, policy: PolicyHandler, may_rewrite_from_header: bool, ack: ProxyRequest
+    ) -> None:
         """Run the policy, unless the ACK must follow its initial INVITE (rule R4 in
         ARCHITECTURE.md), another node has routed it, or it lacks the To tag of any response.
         """
@@ -62,7 +66,7 @@ class PolicyAckRouter:
             not ack.has_own_route and hash(ack.message.branch) in self._failed_invite_branches
         )
         if follows_invite or ack.is_from_peer_node or not ack.in_dialog:
-            forward_ack_by_default(may_rewrite_from, ack)
+            forward_ack_without_policy(may_rewrite_from_header, ack)
         else:
             ack.final_status = _STATUS_FORWARDED  # which is also the result of each `relay()`
             ack.start(partial(_run_policy, policy))
@@ -74,13 +78,13 @@ async def _run_policy(policy: PolicyHandler, ack: ProxyRequest) -> None:
         ack.worker.counters.add(REQUESTS_DROPPED, 1)
 
 
-def relay_ack(ack: ProxyRequest, targets: list[Target] | None, outcome: RelayOutcome) -> None:
+def relay_ack(ack: ProxyRequest, targets: list[Target] | None, relay_future: RelayFuture) -> None:
     """Forward an ACK statelessly to all `targets`, or along its Route or to its Request-URI if that
-    is None. `outcome` is the result of the policy's `relay()`, and fails if nothing is sent.
+    is None. `relay_future` is the result of the policy's `relay()`, and fails if nothing is sent.
     """
     if targets is None:
-        targets = [default_target(ack.forwarding, ack.has_own_route)]
+        targets = [find_default_target(ack.forwarding, ack.has_own_route)]
     if not ack.dropped and send_stateless_request(ack, targets):
-        report_ack_sent(ack)
+        notify_dialog_tracker_of_ack(ack)
     else:
-        outcome.status = _STATUS_NOT_FORWARDED
+        relay_future.status = _STATUS_NOT_FORWARDED

@@ -97,7 +97,7 @@ def _record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
 warnings._warn_unawaited_coroutine = _record_unawaited_coroutine  # type: ignore[attr-defined]
 
 
-def with_str_arguments_encoded(method: Callable[..., Any]) -> Callable[..., Any]:
+def wrap_to_encode_str_arguments(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a method that takes bytes arguments so that it also accepts str."""
 
     @cython.binding(True)  # type: ignore[untyped-decorator]

@@ -18,4 +18,4 @@ cpdef bint is_anonymous_uri(Uri uri) except *
 @cython.locals(uri=Uri, value=bytes, claimed_uri=bytes)
 cpdef Uri claimed_caller_uri(Message message)
 @cython.locals(credentials=Credentials)
-cpdef bytes credentials_realm(Message message)
+cpdef bytes proxy_authorization_realm(Message message)

@@ -98,7 +98,7 @@ def claimed_caller_uri(message: Message) -> Uri | None:
     return None
 
 
-def credentials_realm(message: Message) -> bytes:
+def proxy_authorization_realm(message: Message) -> bytes:
     """Return the realm of a request's Proxy-Authorization, or b"" if there is none."""
     for value in message.headers(PROXY_AUTHORIZATION):
         credentials = parse_credentials(value)
@@ -115,7 +115,7 @@ def is_trusted(worker: WorkerContext, address: Address) -> bool:
     )
 
 
-def identity_removal_edits(
+def edits_to_remove_asserted_identity(
     worker: WorkerContext, response: Message, caller: Address
 ) -> tuple[tuple[int, None], ...]:
     """Return the header edits that hide the responder's identity from an untrusted caller.

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.proxy_request cimport ProxyRequest, make_request
-from proxy.core.hooks cimport get_topology_filter
+from proxy.core.hooks cimport get_topology_hiding_hooks
 from proxy.limits.overload cimport LoadShedder
 from proxy.core.context cimport WorkerContext
 from proxy.core.overload cimport reject_if_overloaded

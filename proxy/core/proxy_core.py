@@ -13,13 +13,13 @@ import cython
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.context import WorkerContext
-from proxy.core.hooks import PolicyHandler, get_topology_filter
+from proxy.core.hooks import PolicyHandler, get_topology_hiding_hooks
 from proxy.core.overload import reject_if_overloaded
-from proxy.core.policy_acks import PolicyAckRouter
+from proxy.core.policy_acks import UnmatchedAckDispatcher
 from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.stateless import (
-    forward_ack_by_default,
     forward_ack_fast,
+    forward_ack_without_policy,
     forward_unmatched_cancel,
     handle_unmatched_ack,
     handle_unmatched_response,
@@ -93,11 +93,11 @@ class ProxyCore:
         self.policy = policy
         # whether the policy ever rewrites the caller's identity
         self.policy_rewrites_caller_id = False
-        self.ack_router: PolicyAckRouter | None = None  # None: the policy gets no ACKs
+        self.ack_router: UnmatchedAckDispatcher | None = None  # None: the policy gets no ACKs
 
-    def set_policy_gets_acks(self, is_enabled: bool) -> None:
+    def set_ack_routing_by_policy(self, is_enabled: bool) -> None:
         """Set whether the ACKs that match no transaction are passed to the policy."""
-        self.ack_router = (self.ack_router or PolicyAckRouter()) if is_enabled else None
+        self.ack_router = (self.ack_router or UnmatchedAckDispatcher()) if is_enabled else None
 
     def receive_batch(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Process a batch of (listener, sockaddr, receive time in ns, data) datagrams.
@@ -147,7 +147,7 @@ class ProxyCore:
                 continue
             listener, sockaddr, received_ns, data = datagrams[index]
             if shedder.shed_if_received_before_ns:
-                shedder.classify_message_age(received_ns)
+                shedder.check_queueing_delay(received_ns)
             self._handle_datagram(parsed[index], data, sockaddr, listener)
 
     def _handle_datagram(self, parsed: object, data: bytes, sockaddr: bytes, listener: int) -> None:
@@ -289,7 +289,7 @@ class ProxyCore:
         """Forward an ACK that matches no transaction, or let the policy route it."""
         may_rewrite_from = self.policy_rewrites_caller_id
         if self.ack_router is None:
-            handle_unmatched_ack(ack, partial(forward_ack_by_default, may_rewrite_from))
+            handle_unmatched_ack(ack, partial(forward_ack_without_policy, may_rewrite_from))
         else:
             self.ack_router.on_ack(ack, self.policy, may_rewrite_from)
 
@@ -335,7 +335,7 @@ class ProxyCore:
 
 def _undo_topology_hiding_in_cancel(worker: WorkerContext, cancel: Message) -> Message:
     """Return a CANCEL with topology hiding undone."""
-    restored = get_topology_filter(worker).restore_request(cancel)
+    restored = get_topology_hiding_hooks(worker).undo_hiding_in_request(cancel)
     return cancel if restored is None else restored[0]
 
 

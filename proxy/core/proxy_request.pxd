@@ -3,8 +3,8 @@ from proxy.constants cimport reason_phrase
 from proxy.core.context cimport WorkerContext
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.hooks cimport DialogObserver
-from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
-from proxy.core.relay_outcome cimport RelayOutcome
+from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, proxy_authorization_realm
+from proxy.core.relay_future cimport RelayFuture
 from proxy.core.request cimport ServerRequest
 from proxy.core.targets cimport reachable_targets
 from proxy.core.user cimport User
@@ -12,7 +12,7 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
-from proxy.sip.grammar cimport as_bytes, as_text, contains_text, slice_bytes
+from proxy.sip.grammar cimport as_bytes, ensure_str, contains_text, slice_bytes
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
@@ -34,7 +34,7 @@ cdef class ProxyRequest(ServerRequest):
     @cython.locals(phrase=bytes)
     cpdef reply(self, int status, object reason=*, object headers=*, object body=*)
     cpdef drop(self)
-    cpdef RelayOutcome relay(
+    cpdef RelayFuture relay(
         self, list targets=*, object timeout=*, object silence=*, bint ring_on=*
     )
     @cython.locals(observer=DialogObserver)

@@ -8,8 +8,13 @@ from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS
-from proxy.core.privacy import claimed_caller_uri, credentials_realm, is_anonymous_uri, is_trusted
-from proxy.core.relay_outcome import RelayOutcome
+from proxy.core.privacy import (
+    claimed_caller_uri,
+    is_anonymous_uri,
+    is_trusted,
+    proxy_authorization_realm,
+)
+from proxy.core.relay_future import RelayFuture
 from proxy.core.request import ServerRequest
 from proxy.core.runner import StrOrBytes
 from proxy.core.targets import reachable_targets
@@ -18,7 +23,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
-from proxy.sip.grammar import as_bytes, as_text
+from proxy.sip.grammar import as_bytes, ensure_str
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, parse_uri
 
@@ -103,7 +108,7 @@ class ProxyRequest(ServerRequest):
         caller = claimed_caller_uri(self.message)
         if caller is not None:
             return identity.is_local_user_uri(caller)
-        realm = credentials_realm(self.message)
+        realm = proxy_authorization_realm(self.message)
         if not realm:
             return False
         for feature in self.worker.features.hooks_for_serves_realm:
@@ -198,7 +203,7 @@ class ProxyRequest(ServerRequest):
         if not 100 <= status <= 699:
             raise ValueError(f"status must be 100 to 699, not {status}")
         if isinstance(reason, bytes):
-            reason = as_text(reason)
+            reason = ensure_str(reason)
         if isinstance(headers, str):
             headers = as_bytes(headers)
         if reason and not reason.isprintable():
@@ -229,7 +234,7 @@ class ProxyRequest(ServerRequest):
         timeout: float | None = None,
         silence: float | None = None,
         ring_on: bool = False,
-    ) -> RelayOutcome:
+    ) -> RelayFuture:
         """Forward the request to `targets`, or else along its Route or to its Request-URI.
 
         This is stateful forwarding (RFC 3261 §16). If an earlier `relay()` is still running, the
@@ -295,7 +300,7 @@ def make_request(
     return proxy_request
 
 
-def make_request_billed_to_user(
+def create_invite_on_behalf_of_user(
     worker: WorkerContext, invite: Message, source: Address, listener: int, user: User | None
 ) -> ProxyRequest:
     """Create the request object for an INVITE that this server generates on behalf of `user`. The

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
-    from proxy.core.hooks import DialogObserver, Feature, TopologyFilter
+    from proxy.core.hooks import DialogObserver, Feature, TopologyHidingHooks
 
 FeatureT = TypeVar("FeatureT")
 
@@ -20,8 +20,8 @@ class FeatureRegistry:
     """
 
     dialog_observer: DialogObserver | None
-    topology_hiding_filter: TopologyFilter | None
-    hooks_for_on_route_header_without_our_signature: tuple[Feature, ...]
+    topology_hiding_filter: TopologyHidingHooks | None
+    hooks_for_on_unsigned_route_header: tuple[Feature, ...]
     hooks_for_on_in_dialog_request: tuple[Feature, ...]
     hooks_for_on_request: tuple[Feature, ...]
     hooks_for_save_registration: tuple[Feature, ...]
@@ -29,19 +29,19 @@ class FeatureRegistry:
     hooks_for_serves_realm: tuple[Feature, ...]
     hooks_for_has_credentials_with_fresh_nonce: tuple[Feature, ...]
     hooks_for_is_in_trust_domain: tuple[Feature, ...]
-    hooks_for_local_host_name_for_peer: tuple[Feature, ...]
+    hooks_for_host_name_advertised_to_gateway: tuple[Feature, ...]
     hooks_for_select_contacts: tuple[Feature, ...]
     hooks_for_method_triggers_push_notification: tuple[Feature, ...]
-    hooks_for_target_encoded_in_own_route_entry: tuple[Feature, ...]
-    hooks_for_on_relay_to_default_target: tuple[Feature, ...]
+    hooks_for_target_from_route_token: tuple[Feature, ...]
+    hooks_for_on_relay_without_explicit_target: tuple[Feature, ...]
     hooks_for_check_destination: tuple[Feature, ...]
     hooks_for_before_relay: tuple[Feature, ...]
     hooks_for_create_fork: tuple[Feature, ...]
     hooks_for_on_invite_still_ringing: tuple[Feature, ...]
     hooks_for_on_ringing_ended: tuple[Feature, ...]
-    hooks_for_on_policy_waits_after_failure: tuple[Feature, ...]
-    hooks_for_on_policy_wait_ended: tuple[Feature, ...]
-    hooks_for_on_fork_failed: tuple[Feature, ...]
+    hooks_for_on_policy_suspended_after_failure: tuple[Feature, ...]
+    hooks_for_on_policy_resumed_after_failure: tuple[Feature, ...]
+    hooks_for_on_all_branches_failed: tuple[Feature, ...]
     hooks_for_on_fork_succeeded: tuple[Feature, ...]
     hooks_for_delay_branch: tuple[Feature, ...]
     hooks_for_on_branch_unreachable: tuple[Feature, ...]
@@ -82,7 +82,7 @@ class FeatureRegistry:
 
 
 HOOK_NAMES = (
-    "on_route_header_without_our_signature",
+    "on_unsigned_route_header",
     "on_in_dialog_request",
     "on_request",
     "save_registration",
@@ -90,19 +90,19 @@ HOOK_NAMES = (
     "serves_realm",
     "has_credentials_with_fresh_nonce",
     "is_in_trust_domain",
-    "local_host_name_for_peer",
+    "host_name_advertised_to_gateway",
     "select_contacts",
     "method_triggers_push_notification",
-    "target_encoded_in_own_route_entry",
-    "on_relay_to_default_target",
+    "target_from_route_token",
+    "on_relay_without_explicit_target",
     "check_destination",
     "before_relay",
     "create_fork",
     "on_invite_still_ringing",
     "on_ringing_ended",
-    "on_policy_waits_after_failure",
-    "on_policy_wait_ended",
-    "on_fork_failed",
+    "on_policy_suspended_after_failure",
+    "on_policy_resumed_after_failure",
+    "on_all_branches_failed",
     "on_fork_succeeded",
     "delay_branch",
     "on_branch_unreachable",

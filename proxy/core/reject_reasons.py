@@ -38,11 +38,11 @@ COUNTER_BY_REJECTION_SOURCE = {
     for kind in REJECTION_SOURCES
 }
 
-CdrFields = dict[bytes, bytes]  # extension fields of a dialog record
+CdrFields = dict[bytes, bytes]  # optional fields of a dialog record
 
 
 def record_rejection(
-    forwarding: ForwardingState,
+    forwarding_state: ForwardingState,
     branch: Branch | None,
     rejected_by: bytes,
     status: int,
@@ -55,17 +55,19 @@ def record_rejection(
     """
     if rejected_by == REJECTED_NO_REGISTERED_PHONE and status not in _UNREGISTERED_USER_STATUSES:
         rejected_by = REJECTED_BY_POLICY
-    fields = {} if branch is None else gateway_cdr_fields(forwarding, branch.target)
+    fields = {} if branch is None else gateway_cdr_fields(forwarding_state, branch.target)
     if not rejected_by:
         rejected_by = (
-            REJECTED_BY_POLICY if branch is None else _rejected_by_cdr_value(forwarding, branch)
+            REJECTED_BY_POLICY
+            if branch is None
+            else _rejected_by_cdr_value(forwarding_state, branch)
         )
     kind = (
         rejected_by
         if rejected_by in COUNTER_BY_REJECTION_SOURCE
         else rejected_by.partition(b" ")[0]
     )
-    forwarding.worker.counters.add(COUNTER_BY_REJECTION_SOURCE[kind])
+    forwarding_state.worker.counters.add(COUNTER_BY_REJECTION_SOURCE[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
         fields[FAILURE_DETAILS_FIELD] = details
     fields[b"refuser"], fields[b"phrase"] = (
@@ -75,21 +77,25 @@ def record_rejection(
     return fields
 
 
-def record_branch_failure(forwarding: ForwardingState, branch: Branch) -> CdrFields:
+def record_branch_failure(forwarding_state: ForwardingState, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
     # a challenge is not a rejection, so it has no source and is not counted
-    if is_challenge_meant_for_caller(forwarding, branch):
+    if is_challenge_meant_for_caller(forwarding_state, branch):
         return {
-            **gateway_cdr_fields(forwarding, branch.target),
+            **gateway_cdr_fields(forwarding_state, branch.target),
             b"phrase": _truncate_cdr_field(phrase),
         }
     return record_rejection(
-        forwarding, branch, _rejected_by_cdr_value(forwarding, branch), branch.status, phrase
+        forwarding_state,
+        branch,
+        _rejected_by_cdr_value(forwarding_state, branch),
+        branch.status,
+        phrase,
     )
 
 
-def is_challenge_meant_for_caller(forwarding: ForwardingState, branch: Branch) -> bool:
+def is_challenge_meant_for_caller(forwarding_state: ForwardingState, branch: Branch) -> bool:
     """Return True if a branch ended with a 401 or 407 that the caller may have credentials for.
 
     Such a challenge is passed to the caller and does not count as a call failure.
@@ -99,7 +105,7 @@ def is_challenge_meant_for_caller(forwarding: ForwardingState, branch: Branch) -
     configured. The result is also False if the challenge came from a registered phone.
     """
     is_challenge = branch.status in CHALLENGE_STATUSES and branch.response is not None
-    return is_challenge and not forwarding.authenticated_caller and not branch.target.methods
+    return is_challenge and not forwarding_state.authenticated_caller and not branch.target.methods
 
 
 def _failure_details(branch: Branch) -> bytes:
@@ -115,7 +121,7 @@ def _failure_details(branch: Branch) -> bytes:
     return _truncate_cdr_field(b", ".join(lines))
 
 
-def _rejected_by_cdr_value(forwarding: ForwardingState, branch: Branch) -> bytes:
+def _rejected_by_cdr_value(forwarding_state: ForwardingState, branch: Branch) -> bytes:
     """Return the CDR's `refused_by` value for a failed branch, such as "phone" or "no answer"."""
     target, client = branch.target, branch.client_transaction
     if target.uri_source_flags & TARGET_DENIED_AS_TOLL_FRAUD_FLAG:
@@ -123,10 +129,10 @@ def _rejected_by_cdr_value(forwarding: ForwardingState, branch: Branch) -> bytes
     if branch.response is None or client is None:
         return (
             REJECTED_NO_ANSWER
-            if forwarding.is_media_relay_available or branch.status != 503
+            if forwarding_state.is_media_relay_available or branch.status != 503
             else REJECTED_MEDIA_RELAY_FAILURE
         )
-    for tried_target, name in forwarding.gateways_tried or ():
+    for tried_target, name in forwarding_state.gateways_tried or ():
         if tried_target is target:
             return REJECTED_BY_GATEWAY + name
     return (
@@ -134,16 +140,16 @@ def _rejected_by_cdr_value(forwarding: ForwardingState, branch: Branch) -> bytes
     )
 
 
-def gateway_cdr_fields(forwarding: ForwardingState, target: Target) -> CdrFields:
+def gateway_cdr_fields(forwarding_state: ForwardingState, target: Target) -> CdrFields:
     """Return the CDR fields that describe how a call was routed.
 
     They list the gateways that were tried, ending with that of `target`, and give the number that
     was sent to the gateway.
     """
     fields = {}
-    if forwarding.gateways_tried is not None:
-        names = [name for tried, name in forwarding.gateways_tried if tried is not target]
-        names += [name for tried, name in forwarding.gateways_tried if tried is target]
+    if forwarding_state.gateways_tried is not None:
+        names = [name for tried, name in forwarding_state.gateways_tried if tried is not target]
+        names += [name for tried, name in forwarding_state.gateways_tried if tried is target]
         fields[b"gateways"] = b" ".join(names)
     try:
         number = b"" if target.methods else parse_uri(target.uri).user

@@ -85,11 +85,11 @@ class ReplyRewriter:
 
     def __init__(
         self,
-        forwarding: ForwardingState,
+        forwarding_state: ForwardingState,
         server_identity: ServerIdentity,
         on_reply: OnReplyHook | None,
     ) -> None:
-        self.forwarding = forwarding
+        self.forwarding = forwarding_state
         self.server_identity = server_identity
         self.on_reply = on_reply
         self.contact_set_by_policy = b""  # the Contact that the policy set in the last response

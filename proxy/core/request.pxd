@@ -1,10 +1,10 @@
 cimport cython
-from proxy.core.hooks cimport DialogObserver, Feature, get_topology_filter
+from proxy.core.hooks cimport DialogObserver, Feature, get_topology_hiding_hooks
 from proxy.constants cimport reason_phrase
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
-from proxy.core.default_target cimport default_target
-from proxy.core.relay_outcome cimport RelayOutcome
+from proxy.core.default_target cimport find_default_target
+from proxy.core.relay_future cimport RelayFuture
 from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.reply cimport ReplyRewriter
@@ -17,7 +17,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address, parse_address
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport via_matches_source, build_response
-from proxy.sip.scanner cimport is_stateless_request
+from proxy.sip.scanner cimport can_any_worker_handle_request
 from proxy.sip.uri cimport Uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 
@@ -29,7 +29,7 @@ cdef bytes CAPABILITY_HEADERS, REJECTED_INTERNAL_ERROR, EMPTY_BYTES, REJECTED_BY
 cdef bytes REJECTED_BAD_REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
-cdef Fork _allocate_fork_object(ForwardingState forwarding)
+cdef Fork _allocate_fork_object(ForwardingState forwarding_state)
 
 cdef class ServerRequest(PolicyRunner):
     cdef readonly Message message
@@ -49,7 +49,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef public bint has_own_route, is_from_peer_node, is_resumed_after_takeover
     cdef public object stored_invite_replay
     cdef readonly object last_hop, in_dialog  # objects, for slots.pyx
-    cdef public RelayOutcome outcome
+    cdef public RelayFuture outcome
     cdef public int branch_count_before_last_relay
     cdef public int fallback_response_status
     cdef public bytes rejected_by
@@ -90,8 +90,8 @@ cdef class ServerRequest(PolicyRunner):
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature, observer=DialogObserver)
     cpdef run(self, object policy)
-    cpdef bint may_policy_await(self, AsyncOperation pending) except *
-    cdef bint prepare_to_suspend(self) except *
+    cpdef bint is_safe_to_await(self, AsyncOperation operation) except *
+    cdef bint prepare_for_policy_await(self) except *
     @cython.locals(feature=Feature)
     cdef _report_policy_wait(self, Fork fork)
     @cython.locals(feature=Feature)
@@ -100,13 +100,13 @@ cdef class ServerRequest(PolicyRunner):
     @cython.locals(observer=DialogObserver)
     cpdef _reply_with_error(self, int status, str reason, bytes headers=*)
     cpdef on_policy_error(self, object error)
-    cpdef dict log_context(self)
-    @cython.locals(outcome=RelayOutcome, fork=Fork, now=double, feature=Feature)
-    cdef RelayOutcome forward(
+    cpdef dict extra_log_fields(self)
+    @cython.locals(outcome=RelayFuture, fork=Fork, now=double, feature=Feature)
+    cdef RelayFuture forward(
         self, list targets, object timeout, object response_timeout, bint continue_on_6xx=*
     )
-    @cython.locals(outcome=RelayOutcome)
-    cpdef RelayOutcome ensure_relay_outcome(self)
+    @cython.locals(outcome=RelayFuture)
+    cpdef RelayFuture get_or_create_relay_future(self)
     @cython.locals(fork=Fork, forwarding=ForwardingState, observer=DialogObserver, branch=Branch)
     cdef bint _reuse_fork(self) except *
     @cython.locals(worker=WorkerContext, forwarding=ForwardingState)

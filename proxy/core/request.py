@@ -18,14 +18,14 @@ from proxy.core import history
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
 from proxy.core.context import WorkerContext
-from proxy.core.default_target import default_target
+from proxy.core.default_target import find_default_target
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
-from proxy.core.hooks import DialogObserver, InviteRecovery, get_topology_filter
+from proxy.core.hooks import DialogObserver, InviteCrashRecovery, get_topology_hiding_hooks
 from proxy.core.loop_detection import has_looped
 from proxy.core.next_hop.route_names import resolve_routes_then_run_policy
 from proxy.core.reject_reasons import record_rejection
-from proxy.core.relay_outcome import RelayOutcome
+from proxy.core.relay_future import RelayFuture
 from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_topology_hiding_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
@@ -50,7 +50,7 @@ from proxy.sip.address import Address, parse_address
 from proxy.sip.header_ids import PROXY_REQUIRE, RECORD_ROUTE, REPLACES, ROUTE
 from proxy.sip.message import Message
 from proxy.sip.patching import build_response, via_matches_source
-from proxy.sip.scanner import is_stateless_request
+from proxy.sip.scanner import can_any_worker_handle_request
 from proxy.sip.uri import Uri
 from proxy.transaction.layer import Transaction
 
@@ -68,10 +68,10 @@ _MAX_TIMES_TO_POSTPONE_100_TRYING = 15
 _MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
 
 
-def _allocate_fork_object(forwarding: ForwardingState) -> Fork:
+def _allocate_fork_object(forwarding_state: ForwardingState) -> Fork:
     """Create the fork for a request; a feature may substitute its own subclass."""
-    for feature in forwarding.worker.features.hooks_for_create_fork:
-        fork: Fork | None = feature.create_fork(forwarding)
+    for feature in forwarding_state.worker.features.hooks_for_create_fork:
+        fork: Fork | None = feature.create_fork(forwarding_state)
         if fork is not None:
             return fork
     return Fork.__new__(Fork)
@@ -115,15 +115,15 @@ class ServerRequest(PolicyRunner):
         # accepted earlier by a worker or node that has since lost it
         self.is_resumed_after_takeover = False
         # set while the policy repeats that earlier run
-        self.stored_invite_replay: InviteRecovery | None = None
+        self.stored_invite_replay: InviteCrashRecovery | None = None
         # read by nearly every policy; slots.pyx makes these fast
         self.last_hop = message.max_forwards == 0
         self.in_dialog = len(message.to_tag) > 0
-        self.outcome: RelayOutcome | None = None
+        self.outcome: RelayFuture | None = None
         self.branch_count_before_last_relay = 0  # number of branches before the latest `relay()`
         # status to send if the policy does nothing else, e.g. no gateway
         self.fallback_response_status = 0
-        self.policy_wait_key = EMPTY_BYTES  # from the hook `on_policy_waits_after_failure`
+        self.policy_wait_key = EMPTY_BYTES  # from the hook `on_policy_suspended_after_failure`
         self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
         self.forwarded_by: User | None = None  # the user who redirected or transferred the call
         # AoRs already tried while following redirects
@@ -164,16 +164,16 @@ class ServerRequest(PolicyRunner):
             policy = handler
         self.start(policy)
 
-    def may_policy_await(self, pending: AsyncOperation) -> bool:
-        """Return True if the policy may await the operation `pending`.
+    def is_safe_to_await(self, operation: AsyncOperation) -> bool:
+        """Return True if the policy may await the operation `operation`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
         """
-        if isinstance(pending, RelayOutcome) and pending is not self.outcome:
+        if isinstance(operation, RelayFuture) and operation is not self.outcome:
             return False
-        return pending.is_operation_running and pending.waiter is None
+        return operation.is_operation_running and operation.waiter is None
 
-    def prepare_to_suspend(self) -> bool:
+    def prepare_for_policy_await(self) -> bool:
         """Return True if the policy may be suspended at an `await`.
 
         A suspended request needs a server transaction, which is created here. The result is False
@@ -198,16 +198,16 @@ class ServerRequest(PolicyRunner):
             and not (self.final_status or fork.final_status or self.dropped or self.policy_wait_key)
             and not self._would_be_lost_on_crash()  # otherwise the caller still retransmits
         ):
-            for feature in self.worker.features.hooks_for_on_policy_waits_after_failure:
+            for feature in self.worker.features.hooks_for_on_policy_suspended_after_failure:
                 self.policy_wait_key = (
-                    feature.on_policy_waits_after_failure(fork) or self.policy_wait_key
+                    feature.on_policy_suspended_after_failure(fork) or self.policy_wait_key
                 )
 
     def _end_policy_wait(self) -> None:
         """Tell the features that the wait after a failure is over, if one was reported."""
         if self.policy_wait_key:
-            for feature in self.worker.features.hooks_for_on_policy_wait_ended:
-                feature.on_policy_wait_ended(self.policy_wait_key)
+            for feature in self.worker.features.hooks_for_on_policy_resumed_after_failure:
+                feature.on_policy_resumed_after_failure(self.policy_wait_key)
             self.policy_wait_key = EMPTY_BYTES
 
     def on_bad_message(self, error: BadMessage) -> None:
@@ -254,12 +254,12 @@ class ServerRequest(PolicyRunner):
             pending.finish(None)
         return pending
 
-    def policy_invocation_id(self) -> bytes:
+    def retransmission_safe_id(self) -> bytes:
         """Return an ID for the request that is the same for its retransmissions."""
         message = self.message
         return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
 
-    def log_context(self) -> dict[str, object]:
+    def extra_log_fields(self) -> dict[str, object]:
         """Return the Call-ID and method as context fields for log lines."""
         return {"call_id": self.message.call_id, "method": self.method}
 
@@ -278,20 +278,20 @@ class ServerRequest(PolicyRunner):
             self.has_own_route = remove_own_routes(forwarding)
         if self.has_own_route:
             if forwarding.flow_tokens:
-                forwarding.rewrite_in_dialog_from_to()
+                forwarding.rewrite_from_and_to_headers_in_dialog()
             # This NOTIFY may create the subscription's dialog (RFC 6665 §4.3).
             if self.method == "NOTIFY" and not forwarding.dialog_id:
                 forwarding.adds_record_route = True
         else:
-            for feature in self.worker.features.hooks_for_on_route_header_without_our_signature:
-                feature.on_route_header_without_our_signature(self)
+            for feature in self.worker.features.hooks_for_on_unsigned_route_header:
+                feature.on_unsigned_route_header(self)
 
     def undo_topology_hiding(self) -> bool:
         """Undo topology hiding in a request that is addressed to a Contact masked by this server.
 
         Return True if the request was restored, and False if it needed no restoring.
         """
-        restored = get_topology_filter(self.worker).restore_request(self.message)
+        restored = get_topology_hiding_hooks(self.worker).undo_hiding_in_request(self.message)
         if restored is None:
             return False
         self.message, hiding_state = restored
@@ -354,7 +354,7 @@ class ServerRequest(PolicyRunner):
         """
         if self.server_transaction is not None:
             return True
-        if is_stateless_request(self.message.data) and self._hand_over_to_call_id_owner():
+        if can_any_worker_handle_request(self.message.data) and self._hand_over_to_call_id_owner():
             return False
         worker = self.worker
         layer = worker.transaction_layer
@@ -397,7 +397,7 @@ class ServerRequest(PolicyRunner):
         timeout: float | None,
         response_timeout: float | None,
         continue_on_6xx: bool = False,
-    ) -> RelayOutcome:
+    ) -> RelayFuture:
         """Forward the request statefully, and return the awaitable result.
 
         Args:
@@ -407,8 +407,8 @@ class ServerRequest(PolicyRunner):
             response_timeout: The seconds to wait for the first response from each address.
             continue_on_6xx: If True, a 6xx does not cancel the other branches.
         """
-        self.count_async_operation()
-        outcome = self.ensure_relay_outcome()
+        self.enforce_async_operation_limit()
+        outcome = self.get_or_create_relay_future()
         if self.cancelled:
             self.reject(487)
         for feature in self.worker.features.hooks_for_before_relay:
@@ -433,7 +433,7 @@ class ServerRequest(PolicyRunner):
         fork.response_timeout_s = 0.0 if response_timeout is None else response_timeout
         fork.continues_after_6xx = continue_on_6xx
         if self.stored_invite_replay is not None:
-            self.stored_invite_replay.restore_branches_instead_of_forwarding(targets)
+            self.stored_invite_replay.restore_saved_branches(targets)
             return outcome
         fork.forwarding_attempt_number += 1
         fork.final_response_deadline_ms = 0
@@ -442,9 +442,9 @@ class ServerRequest(PolicyRunner):
         if timeout is not None:
             outcome.set_timeout(fork, timeout, now)
         if targets is None:
-            fork.start_single_target(default_target(self.forwarding, self.has_own_route), now)
+            fork.forward_to_target(find_default_target(self.forwarding, self.has_own_route), now)
         elif len(targets) == 1:
-            fork.start_single_target(targets[0], now)
+            fork.forward_to_target(targets[0], now)
         elif targets:
             fork.start(targets, now)
         elif not fork.open_branch_count:
@@ -452,14 +452,14 @@ class ServerRequest(PolicyRunner):
             outcome.end(480)
         return outcome
 
-    def ensure_relay_outcome(self) -> RelayOutcome:
-        """Return the `RelayOutcome`, the object that a policy awaits for the result of `relay()`. A
+    def get_or_create_relay_future(self) -> RelayFuture:
+        """Return the `RelayFuture`, the object that a policy awaits for the result of `relay()`. A
         new one is created if there is none yet, or if the previous one already has its result.
         """
         outcome = self.outcome
         if outcome is None or outcome.status:
-            outcome = self.outcome = RelayOutcome.__new__(RelayOutcome)
-            outcome.init_outcome()
+            outcome = self.outcome = RelayFuture.__new__(RelayFuture)
+            outcome.init_relay_fields()
         return outcome
 
     def create_fork(self) -> bool:
@@ -601,7 +601,7 @@ class ServerRequest(PolicyRunner):
         self._end_policy_wait()
         fork.end_with_status(status, self.worker.now)
 
-    def on_handed_to_other_worker(self) -> None:
+    def on_request_moved_to_other_worker(self) -> None:
         """Drop the server transaction, because the request was handed to another worker."""
         if self.server_transaction is not None and self.fork is None:
             self.dropped = True
@@ -618,8 +618,8 @@ class ServerRequest(PolicyRunner):
             self.cancelled = fork.cancelled = True
             if self.forwarding.dialog is not None:
                 self.forwarding.dialog.cancelled = True
-        for feature in self.worker.features.hooks_for_on_fork_failed:
-            if feature.on_fork_failed(self, fork, now):
+        for feature in self.worker.features.hooks_for_on_all_branches_failed:
+            if feature.on_all_branches_failed(self, fork, now):
                 return
         outcome = self.outcome
         is_awaited = outcome is not None and self.awaited_operation is outcome
@@ -662,7 +662,7 @@ class ServerRequest(PolicyRunner):
         if outcome is not None:
             outcome.end(fork.final_status)
 
-    def on_peer_takeover(self) -> None:
+    def on_call_taken_over_by_peer(self) -> None:
         """Stop running the policy for this request, because another node has taken over the
         call.
         """
@@ -749,7 +749,9 @@ class ServerRequest(PolicyRunner):
             self.message, status, reason, tag, headers, body, via, copies_record_route, source
         )
         if self.forwarding.topology_hiding_state is not None:
-            datagram = get_topology_filter(worker).rewrite_local_response(self.forwarding, datagram)
+            datagram = get_topology_hiding_hooks(worker).hide_topology_in_generated_response(
+                self.forwarding, datagram
+            )
         if status >= 200:
             self.final_status = status
             if status == 483:
@@ -782,7 +784,7 @@ class ServerRequest(PolicyRunner):
         if dialog is None:
             history.add_rejection_event(self, cdr_fields, status)
         else:
-            dialog.staged_extension_fields = cdr_fields
+            dialog.staged_optional_fields = cdr_fields
 
     def _log_forbidden(self, reason: bytes) -> None:
         """Log a warning for a request that was rejected with 403."""

@@ -1,10 +1,12 @@
 cimport cython
 from proxy.core.branch cimport (
-    Branch, BranchOwner, address_after_nat_rebinding, responder_nat_address,
+    Branch, BranchEventHandler, address_after_nat_rebinding, responder_nat_address,
 )
-from proxy.core.hooks cimport DialogObserver, get_topology_filter
+from proxy.core.hooks cimport DialogObserver, get_topology_hiding_hooks
 from proxy.core.forwarding cimport ForwardingState
-from proxy.core.signing.flow_token cimport edits_adding_callee_flow_token, contact_with_address
+from proxy.core.signing.flow_token cimport (
+    build_edits_to_add_callee_flow_token, contact_with_address,
+)
 from proxy.dialog.route_set cimport has_contact_uri, remote_target
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
@@ -15,7 +17,7 @@ cdef int CONTACT, STATUS_FLOW_FAILED, RESPONSES_FORWARDED, STATEFUL_RESPONSES_GE
 cdef int STATEFUL_RESPONSES_RELAYED
 cdef bytes EMPTY_BYTES
 
-cdef class ResponseContext(BranchOwner):
+cdef class ResponseContext(BranchEventHandler):
     cdef public int first_branch_index_for_best_response
     cdef readonly Transaction server_transaction
     cdef public list branches
@@ -23,7 +25,7 @@ cdef class ResponseContext(BranchOwner):
     cdef readonly bint is_in_dialog
     cdef public DialogObserver dialog_observer
     cdef public bint hides_topology
-    @cython.locals(target=Target, real_address=bytes, contact=bytes, route=bytes)
+    @cython.locals(target=Target, nat_address=bytes, contact=bytes, route=bytes)
     cpdef store_callee_nat_address(
         self, Message message, Branch branch, Transaction client_transaction
     )

@@ -10,14 +10,14 @@ from proxy.constants import reason_phrase
 from proxy.core.branch import (
     STATUS_FLOW_FAILED,
     Branch,
-    BranchOwner,
+    BranchEventHandler,
     address_after_nat_rebinding,
     best_response_index,
     merge_challenge_headers,
     responder_nat_address,
 )
-from proxy.core.hooks import DialogObserver, get_topology_filter
-from proxy.core.signing.flow_token import contact_with_address, edits_adding_callee_flow_token
+from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
+from proxy.core.signing.flow_token import build_edits_to_add_callee_flow_token, contact_with_address
 from proxy.dialog.route_set import has_contact_uri, remote_target
 from proxy.limits.counters import (
     RESPONSES_FORWARDED,
@@ -32,7 +32,7 @@ from proxy.transaction.layer import Transaction
 EMPTY_BYTES = b""
 
 
-class ResponseContext(BranchOwner):
+class ResponseContext(BranchEventHandler):
     """The branches of a forwarded request, and the server transaction for their responses."""
 
     server_transaction: Transaction
@@ -53,23 +53,23 @@ class ResponseContext(BranchOwner):
         For an in-dialog request of an untracked call, it corrects the response's Contact.
         """
         target = branch.target
-        real_address = responder_nat_address(message, target, client_transaction.address)
-        if not real_address and self.is_in_dialog and self.dialog_observer is None:
-            real_address = address_after_nat_rebinding(message, target, client_transaction.address)
-        branch.responder_address = real_address
-        if not real_address or (target.received and has_contact_uri(message, target.uri)):
+        nat_address = responder_nat_address(message, target, client_transaction.address)
+        if not nat_address and self.is_in_dialog and self.dialog_observer is None:
+            nat_address = address_after_nat_rebinding(message, target, client_transaction.address)
+        branch.responder_address = nat_address
+        if not nat_address or (target.received and has_contact_uri(message, target.uri)):
             return  # its Contact is reachable, or the caller already has the address
         contact = remote_target(message)
         if not self.is_in_dialog:
             route = self.worker.server_identity.record_route_prefix(
                 client_transaction.listener, target.our_name
             )
-            branch.response_header_edits = edits_adding_callee_flow_token(
-                self.worker.branch_and_route_signer, route, message, contact, real_address
+            branch.response_header_edits = build_edits_to_add_callee_flow_token(
+                self.worker.branch_and_route_signer, route, message, contact, nat_address
             )
         elif self.dialog_observer is None and contact:
             branch.response_header_edits = (
-                (message.first_header_index(CONTACT), contact_with_address(contact, real_address)),
+                (message.first_header_index(CONTACT), contact_with_address(contact, nat_address)),
             )
 
     def _forward_response(
@@ -86,7 +86,9 @@ class ResponseContext(BranchOwner):
                 return
         if self.hides_topology and message is not None:
             dialog = None if self.forwarding is None else self.forwarding.dialog
-            datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, dialog)
+            datagram = get_topology_hiding_hooks(self.worker).rewrite_response(
+                message, datagram, dialog
+            )
         if status >= 200:
             self.final_status = status
         is_sent = self.server_transaction.send_response(status, datagram, now)
@@ -130,7 +132,9 @@ class ResponseContext(BranchOwner):
                 message, best_branch.response_header_edits, challenges
             )
         if self.hides_topology:
-            datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, None)
+            datagram = get_topology_hiding_hooks(self.worker).rewrite_response(
+                message, datagram, None
+            )
         self.server_transaction.send_response(message.status, datagram, now)
         self.worker.counters.add(RESPONSES_FORWARDED, 1)
         self.worker.counters.add(STATEFUL_RESPONSES_RELAYED, 1)
@@ -206,5 +210,7 @@ class ResponseContext(BranchOwner):
             False,
         )
         if forwarding.topology_hiding_state is not None:
-            datagram = get_topology_filter(self.worker).rewrite_local_response(forwarding, datagram)
+            datagram = get_topology_hiding_hooks(self.worker).hide_topology_in_generated_response(
+                forwarding, datagram
+            )
         return datagram

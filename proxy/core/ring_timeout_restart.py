@@ -6,7 +6,7 @@ from proxy.core.branch_states import PROCEEDING
 from proxy.core.fork import Fork
 
 
-class RingTimeoutRestart:
+class RingTimeoutRestartRule:
     """The rule that decides which provisional responses restart the ring timeout.
 
     With `at_every_1xx`, every response from 101 to 199 restarts it; otherwise only the first 18x of

@@ -20,7 +20,7 @@ if not cython.compiled:
 _ROUTE_COOKIE_BYTES = 16
 
 
-def remove_own_routes(forwarding: ForwardingState) -> bool:
+def remove_own_routes(forwarding_state: ForwardingState) -> bool:
     """Remove this server's own entries from a request's Route (RFC 3261 §16.4).
 
     Return True if the request belongs to a dialog that was routed through this server. That is so
@@ -29,19 +29,19 @@ def remove_own_routes(forwarding: ForwardingState) -> bool:
     If a strict router has put this server's entry into the Request-URI, the real Request-URI is
     first restored from the last Route value.
     """
-    if try_remove_own_route_fast(forwarding):
+    if try_remove_own_route_fast(forwarding_state):
         return True
     cookie_seen = False
     did: bytes | None = None
-    routes: list[NameAddr] = parse_routes(forwarding.message.values(ROUTE))
-    identity = forwarding.worker.server_identity
-    request_uri = parse_uri(forwarding.request_uri)
+    routes: list[NameAddr] = parse_routes(forwarding_state.message.values(ROUTE))
+    identity = forwarding_state.worker.server_identity
+    request_uri = parse_uri(forwarding_state.request_uri)
     if routes and _is_own_record_route(identity, request_uri):
         # a strict router put our Record-Route into the Request-URI and the target last
-        cookie_seen = _has_valid_route_cookie(forwarding, request_uri)
-        forwarding.request_uri = routes.pop().uri
-        forwarding.drops_last_route_value = True
-    for route in routes[forwarding.own_route_count :]:
+        cookie_seen = _has_valid_route_signature(forwarding_state, request_uri)
+        forwarding_state.request_uri = routes.pop().uri
+        forwarding_state.drops_last_route_value = True
+    for route in routes[forwarding_state.own_route_count :]:
         uri = parse_uri(route.uri)
         # Path and Service-Route entries often have a user part, as in <sip:term@proxy;lr>.
         if (uri.user and not uri.lr) or not identity.is_ours(uri):
@@ -52,41 +52,46 @@ def remove_own_routes(forwarding: ForwardingState) -> bool:
             uri.param(b"k") or identity.is_listening_address(uri.host, uri.port)
         ):
             break
-        forwarding.own_route_count += 1
+        forwarding_state.own_route_count += 1
         if not cookie_seen:
-            cookie_seen = _has_valid_route_cookie(forwarding, uri)
+            cookie_seen = _has_valid_route_signature(forwarding_state, uri)
             did = did or uri.param(b"did")
         if cookie_seen:
             # the second of our two Record-Routes names the outgoing listener (RFC 5658)
-            forwarding.outgoing_listener = identity.listener_for_route_uri(uri, forwarding.listener)
+            forwarding_state.outgoing_listener = identity.listener_for_route_uri(
+                uri, forwarding_state.listener
+            )
         if (
             contains_text(uri.params, b"calle")
             or contains_text(uri.params, b"names=")
             or contains_text(uri.params, b"phone=")
         ):
-            forwarding.flow_tokens += b";" + uri.params
+            forwarding_state.flow_tokens += b";" + uri.params
         # the second of two Path entries names the phone's listener
-        if contains_text(forwarding.flow_tokens, b";phone="):
-            forwarding.outgoing_listener = identity.listener_for_route_uri(uri, forwarding.listener)
-    if cookie_seen and contains_text(forwarding.flow_tokens, CALLER_CONTACT_TOKEN_PARAM):
-        forwarding.restore_caller_contact()
+        if contains_text(forwarding_state.flow_tokens, b";phone="):
+            forwarding_state.outgoing_listener = identity.listener_for_route_uri(
+                uri, forwarding_state.listener
+            )
+    if cookie_seen and contains_text(forwarding_state.flow_tokens, CALLER_CONTACT_TOKEN_PARAM):
+        forwarding_state.put_caller_contact_in_request_uri()
     return cookie_seen or (
-        forwarding.own_route_count > 0 and _matches_tracked_dialog(forwarding, did or b"")
+        forwarding_state.own_route_count > 0
+        and _matches_tracked_dialog(forwarding_state, did or b"")
     )
 
 
-def try_remove_own_route_fast(forwarding: ForwardingState) -> bool:
+def try_remove_own_route_fast(forwarding_state: ForwardingState) -> bool:
     """Remove this server's Route entry without parsing it (fast path); return True on success.
 
     This works only if the request has a single Route value, exactly as this server wrote it for the
     dialog. Otherwise the result is False.
     """
-    message = forwarding.message
+    message = forwarding_state.message
     index = message.first_header_index(ROUTE)
-    if message.next_header_index(index) >= 0 or contains_text(forwarding.request_uri, b";k="):
+    if message.next_header_index(index) >= 0 or contains_text(forwarding_state.request_uri, b";k="):
         return False
     data = message.data
-    route = forwarding.worker.server_identity.record_route_prefixes[forwarding.listener]
+    route = forwarding_state.worker.server_identity.record_route_prefixes[forwarding_state.listener]
     start = message.value_start[index]
     own_end = start + len(route)
     end = message.value_end[index]
@@ -104,9 +109,9 @@ def try_remove_own_route_fast(forwarding: ForwardingState) -> bool:
         tokens = slice_bytes(data, did_end, offset)
         if not tokens.startswith((b";calle", b";names")) or contains_text(tokens, b">"):
             return False
-    if not _verify_route_cookie(forwarding, data, offset + 3, did):
+    if not _verify_route_signature(forwarding_state, data, offset + 3, did):
         return False
-    forwarding.remove_sole_own_route(did, tokens)
+    forwarding_state.remove_single_route_header(did, tokens)
     return True
 
 
@@ -127,48 +132,50 @@ def _is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
     )
 
 
-def _has_valid_route_cookie(forwarding: ForwardingState, uri: Uri) -> bool:
+def _has_valid_route_signature(forwarding_state: ForwardingState, uri: Uri) -> bool:
     """Return True if this server's Route URI has a valid signature for the request's dialog."""
     cookie = uri.param(b"k")
     if cookie is None or len(cookie) != _ROUTE_COOKIE_BYTES:
         return False
     did = uri.param(b"did") or b""
-    if not _verify_route_cookie(forwarding, cookie, 0, did):
+    if not _verify_route_signature(forwarding_state, cookie, 0, did):
         return False
-    forwarding.dialog_id = did
+    forwarding_state.dialog_id = did
     return True
 
 
-def _matches_tracked_dialog(forwarding: ForwardingState, did: bytes) -> bool:
+def _matches_tracked_dialog(forwarding_state: ForwardingState, dialog_id: bytes) -> bool:
     """Return True if a request belongs to a tracked dialog despite having no valid cookie.
 
     The cookie is the signature in this server's Route entry. It is missing if OpenSIPS created the
     dialog, and invalid if the dialog was created under another secret.
 
-    The request is accepted if its Call-ID, both tags and the dialog ID `did` match the dialog.
-    `did` may be empty only for a dialog from OpenSIPS.
+    The request is accepted if its Call-ID, both tags and the dialog ID `dialog_id` match the
+    dialog. `dialog_id` may be empty only for a dialog from OpenSIPS.
     """
-    tracker = forwarding.worker.dialog_tracker
+    tracker = forwarding_state.worker.dialog_tracker
     if tracker is None:
         return False
-    dialog = tracker.match_dialog(forwarding.message, did)
-    if dialog is None or (not did and dialog.record().dialog_id_epoch):
+    dialog = tracker.match_dialog(forwarding_state.message, dialog_id)
+    if dialog is None or (not dialog_id and dialog.record().dialog_id_epoch):
         return False
-    forwarding.dialog_id = dialog.did
-    forwarding.is_sent_by_caller = dialog.from_caller
+    forwarding_state.dialog_id = dialog.did
+    forwarding_state.is_sent_by_caller = dialog.from_caller
     return True
 
 
-def _verify_route_cookie(forwarding: ForwardingState, data: bytes, offset: int, did: bytes) -> bool:
+def _verify_route_signature(
+    forwarding_state: ForwardingState, data: bytes, offset: int, dialog_id: bytes
+) -> bool:
     """Return True if the Route signature at `offset` in `data` is valid for the request's dialog.
     The request may come from either the caller or the callee.
     """
-    message = forwarding.message
-    signer = forwarding.worker.branch_and_route_signer
+    message = forwarding_state.message
+    signer = forwarding_state.worker.branch_and_route_signer
     call_id = message.call_id
-    forwarding.is_sent_by_caller = signer.verify_route_cookie(
-        data, offset, call_id, message.from_tag, did
+    forwarding_state.is_sent_by_caller = signer.verify_record_route_signature(
+        data, offset, call_id, message.from_tag, dialog_id
     )
-    return forwarding.is_sent_by_caller or signer.verify_route_cookie(
-        data, offset, call_id, message.to_tag, did
+    return forwarding_state.is_sent_by_caller or signer.verify_record_route_signature(
+        data, offset, call_id, message.to_tag, dialog_id
     )

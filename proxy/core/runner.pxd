@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.fork cimport ForkOwner
+from proxy.core.fork cimport ForkResultHandler
 from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.context cimport WorkerContext
 
@@ -26,26 +26,26 @@ cdef class SleepAwaitable(AsyncOperation):
 
 cdef AsyncOperation _POLICY_FINISHED_SENTINEL
 
-cdef class PolicyRunner(ForkOwner):
+cdef class PolicyRunner(ForkResultHandler):
     cdef readonly WorkerContext worker
     cdef public object coroutine
     cdef public AsyncOperation awaited_operation
     cdef public int operation_count
     cdef bint has_unawaited_authorize
     cdef init_runner(self, WorkerContext worker)
-    cpdef bytes policy_invocation_id(self)
+    cpdef bytes retransmission_safe_id(self)
     cpdef ensure_worker_owns_request(self)
     cpdef start(self, object policy)
     cpdef resume_policy(self)
     cdef _advance_policy(self)
-    cpdef bint may_policy_await(self, AsyncOperation pending) except *
-    cdef bint prepare_to_suspend(self) except *
-    cpdef resume(self, AsyncOperation pending)
-    cpdef count_async_operation(self)
-    cpdef AsyncOperation start_pending_timeout(self, AsyncOperation pending, double seconds)
+    cpdef bint is_safe_to_await(self, AsyncOperation operation) except *
+    cdef bint prepare_for_policy_await(self) except *
+    cpdef resume(self, AsyncOperation operation)
+    cpdef enforce_async_operation_limit(self)
+    cpdef AsyncOperation start_operation_timeout(self, AsyncOperation operation, double seconds)
     cpdef on_policy_returned(self)
     cdef on_bad_message(self, object error)
     cpdef on_policy_error(self, object error)
     cdef missing_await_error(self)
     cpdef log_policy_error(self, object error)
-    cpdef dict log_context(self)
+    cpdef dict extra_log_fields(self)

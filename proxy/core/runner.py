@@ -13,7 +13,7 @@ import cython
 
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
-from proxy.core.fork import ForkOwner
+from proxy.core.fork import ForkResultHandler
 from proxy.core.policy_errors import policy_error_location, should_log_nth_error
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS, MissingAwaitError
 from proxy.errors import BadMessage, PolicyAborted, RequestRejected
@@ -44,7 +44,7 @@ class SleepAwaitable(AsyncOperation):
 _POLICY_FINISHED_SENTINEL = AsyncOperation()
 
 
-class PolicyRunner(ForkOwner):
+class PolicyRunner(ForkResultHandler):
     """Runs one coroutine of the routing policy: starts it, resumes it when an awaited result
     arrives, and reports its errors.
     """
@@ -62,7 +62,7 @@ class PolicyRunner(ForkOwner):
         self.operation_count = 0
         self.has_unawaited_authorize = False  # authorize() was called, and not awaited yet
 
-    def policy_invocation_id(self) -> bytes:
+    def retransmission_safe_id(self) -> bytes:
         """Return a unique ID for this invocation of the policy function.
 
         Requests that the policy originates derive their own identifiers from it.
@@ -82,7 +82,7 @@ class PolicyRunner(ForkOwner):
         Raise `PolicyAborted` if the request was rejected or handed to the worker that owns its
         Call-ID.
         """
-        if not self.prepare_to_suspend():
+        if not self.prepare_for_policy_await():
             raise PolicyAborted
 
     def start(self, policy: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
@@ -113,7 +113,7 @@ class PolicyRunner(ForkOwner):
             self.on_bad_message(error)
         except PolicyAborted:
             self.coroutine = None
-            self.on_handed_to_other_worker()
+            self.on_request_moved_to_other_worker()
         except BaseException as error:  # noqa: BLE001 - a policy may raise anything, or sys.exit()
             self.coroutine = None
             self.on_policy_error(error)
@@ -121,37 +121,37 @@ class PolicyRunner(ForkOwner):
             if awaited is _POLICY_FINISHED_SENTINEL:
                 self.coroutine = None
                 self.on_policy_returned()
-            elif not isinstance(awaited, AsyncOperation) or not self.may_policy_await(awaited):
+            elif not isinstance(awaited, AsyncOperation) or not self.is_safe_to_await(awaited):
                 self.coroutine = None
                 self.on_policy_error(
                     TypeError("the policy awaited an object that sipherd cannot complete")
                 )
-            elif self.prepare_to_suspend():
+            elif self.prepare_for_policy_await():
                 self.awaited_operation = awaited
                 awaited.waiter = self
             else:
                 self.coroutine = None
 
-    def may_policy_await(self, pending: AsyncOperation) -> bool:
-        """Return True if the policy may await the operation `pending`.
+    def is_safe_to_await(self, operation: AsyncOperation) -> bool:
+        """Return True if the policy may await the operation `operation`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
         """
-        return pending.is_operation_running and pending.waiter is None
+        return operation.is_operation_running and operation.waiter is None
 
-    def prepare_to_suspend(self) -> bool:
+    def prepare_for_policy_await(self) -> bool:
         """Prepare for suspending the policy coroutine at an `await`. Return False if it must be
         abandoned instead. Subclasses override this; by default the result is True.
         """
         return True
 
-    def resume(self, pending: AsyncOperation) -> None:
-        """Resume the policy coroutine if it is waiting for the completed operation `pending`."""
-        if pending is self.awaited_operation:
+    def resume(self, operation: AsyncOperation) -> None:
+        """Resume the policy coroutine if it is waiting for the completed operation `operation`."""
+        if operation is self.awaited_operation:
             self.awaited_operation = None
             self.resume_policy()
 
-    def count_async_operation(self) -> None:
+    def enforce_async_operation_limit(self) -> None:
         """Count one relay, lookup or wait by the policy, to detect an endless loop.
 
         Raise RuntimeError if one policy invocation exceeds the limit on such operations.
@@ -165,26 +165,26 @@ class PolicyRunner(ForkOwner):
 
     def pause(self, seconds: float) -> AsyncOperation:
         """Return an awaitable that finishes after `seconds`."""
-        return self.start_pending_timeout(SleepAwaitable(), seconds)
+        return self.start_operation_timeout(SleepAwaitable(), seconds)
 
-    def start_pending_timeout(self, pending: AsyncOperation, seconds: float) -> AsyncOperation:
-        """Start the timeout of the asynchronous operation `pending`, and return the operation.
+    def start_operation_timeout(self, operation: AsyncOperation, seconds: float) -> AsyncOperation:
+        """Start the timeout of the asynchronous operation `operation`, and return the operation.
 
         Raise `RequestRejected` (503) if too many operations are pending already.
         """
-        self.count_async_operation()
+        self.enforce_async_operation_limit()
         if not self.worker.pending_policy_operations.try_add_with_timeout(
-            pending, seconds, self.worker.now
+            operation, seconds, self.worker.now
         ):
             raise RequestRejected("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")
-        return pending
+        return operation
 
     def on_policy_returned(self) -> None:
         """Handle the end of a policy coroutine that has returned without an exception. Subclasses
         override this; by default nothing happens.
         """
 
-    def on_handed_to_other_worker(self) -> None:
+    def on_request_moved_to_other_worker(self) -> None:
         """Clean up after the request was passed to another worker, which runs the policy again."""
 
     def on_bad_message(self, error: BadMessage) -> None:
@@ -216,12 +216,12 @@ class PolicyRunner(ForkOwner):
                 "policy failed",
                 at=policy_error_location(error),
                 error=repr(error),
-                **self.log_context(),
+                **self.extra_log_fields(),
                 times=count,
                 trace=trace,
             )
 
-    def log_context(self) -> dict[str, object]:
+    def extra_log_fields(self) -> dict[str, object]:
         """Return the fields, such as the Call-ID, that are added to each log line of this policy
         run. Subclasses override this; by default there are none.
         """

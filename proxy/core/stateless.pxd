@@ -1,11 +1,13 @@
 cimport cython
 from proxy.core.proxy_request cimport ProxyRequest, make_request
-from proxy.core.hooks cimport DialogObserver, get_topology_filter
-from proxy.dialog.nat cimport real_address_for_contact
+from proxy.core.hooks cimport DialogObserver, get_topology_hiding_hooks
+from proxy.dialog.nat cimport nat_address_for_contact
 from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.targets cimport target_for_request_uri
-from proxy.core.signing.flow_token cimport contact_with_address, edits_adding_callee_flow_token
+from proxy.core.signing.flow_token cimport (
+    contact_with_address, build_edits_to_add_callee_flow_token,
+)
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.route cimport try_remove_own_route_fast
 from proxy.core.targets cimport check_destination_allowed
@@ -34,12 +36,12 @@ cpdef _forward_stateless_response(WorkerContext worker, Address address, int out
     Address source, int listener,
                 Message message)
 @cython.locals(observer=DialogObserver)
-cpdef report_ack_sent(ProxyRequest ack)
+cpdef notify_dialog_tracker_of_ack(ProxyRequest ack)
 @cython.locals(status=int)
 cdef bint _has_forwardable_status(Message response) except *
 @cython.locals(upstream=Message)
 cdef bint _is_from_abandoned_branch(WorkerContext worker, Message response) except *
-@cython.locals(contact=bytes, real_address=bytes, route=bytes)
+@cython.locals(contact=bytes, nat_address=bytes, route=bytes)
 cdef tuple _callee_nat_header_edits(
     WorkerContext worker, Message response, Address source, int listener
 )
@@ -54,10 +56,10 @@ cpdef bint forward_ack_fast(
 @cython.locals(worker=WorkerContext, tag=bytes)
 cpdef handle_unmatched_ack(ProxyRequest request, object route)
 @cython.locals(observer=DialogObserver)
-cpdef bint forward_unmatched_cancel(ProxyRequest request, bint may_rewrite_from) except *
+cpdef bint forward_unmatched_cancel(ProxyRequest request, bint may_rewrite_from_header) except *
 @cython.locals(observer=DialogObserver)
 cdef bint _prepare_stateless_request(ProxyRequest request) except *
-cdef bint _send_to_default_targets(ProxyRequest request, bint may_rewrite_from) except *
+cdef bint _send_to_default_targets(ProxyRequest request, bint may_rewrite_from_header) except *
 @cython.locals(target=Target, breadth=int)
 cpdef bint send_stateless_request(ProxyRequest request, list targets) except *
 cpdef list _stateless_targets(ProxyRequest request)

@@ -16,19 +16,19 @@ from proxy.constants import LOCAL_TO_TAG_LENGTH
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import MAX_CSEQ_OFFSET, increase_cseq, response_with_cseq
 from proxy.core.forwarding import ForwardingState
-from proxy.core.hooks import DialogObserver, get_topology_filter
+from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import pop_own_routes_using_dns_cache
-from proxy.core.privacy import identity_removal_edits, is_trusted
+from proxy.core.privacy import edits_to_remove_asserted_identity, is_trusted
 from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.signing.flow_token import (
-    callee_contact_token,
+    build_edits_to_add_callee_flow_token,
     contact_with_address,
-    edits_adding_callee_flow_token,
+    sign_callee_contact,
 )
 from proxy.core.targets import check_destination_allowed, reachable_targets, target_for_request_uri
-from proxy.dialog.nat import real_address_for_contact
+from proxy.dialog.nat import nat_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import NextHopUnreachable
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
@@ -85,7 +85,7 @@ def handle_unmatched_response(
         return b""
     is_topology_hidden = message.via_count == 1
     if is_topology_hidden:
-        message = get_topology_filter(worker).restore_response(message)
+        message = get_topology_hiding_hooks(worker).undo_hiding_in_response(message)
     vias = message.values(VIA)
     top_via = message.via
     if (
@@ -162,18 +162,18 @@ def _forward_stateless_response(
     observer = worker.features.dialog_observer
     if observer is not None:
         observer.on_stateless_response(message, source, listener)
-        get_topology_filter(worker).on_stateless_response(message)
+        get_topology_hiding_hooks(worker).on_stateless_response(message)
         if (
             200 <= message.status < 300
             and observer.peers_may_have_unreplicated_calls()
             and is_trusted(worker, source)
         ):
             message = _with_callee_contact_token(worker, message, source, listener)
-    edits = _callee_nat_header_edits(worker, message, source, listener) + identity_removal_edits(
-        worker, message, address
-    )
+    edits = _callee_nat_header_edits(
+        worker, message, source, listener
+    ) + edits_to_remove_asserted_identity(worker, message, address)
     datagram = build_forwarded_response(message, edits, b"")
-    datagram = get_topology_filter(worker).rewrite_response(message, datagram, None)
+    datagram = get_topology_hiding_hooks(worker).rewrite_response(message, datagram, None)
     worker.transaction_layer.send_stateless(datagram, address, out_listener)
     worker.counters.add(STATELESS_RESPONSES_FORWARDED, 1)
     worker.counters.add(RESPONSES_FORWARDED, 1)
@@ -199,7 +199,7 @@ def _with_callee_contact_token(
         return response
     return parse(
         data[:offset]
-        + callee_contact_token(worker.branch_and_route_signer, response, contact, source.host)
+        + sign_callee_contact(worker.branch_and_route_signer, response, contact, source.host)
         + data[offset:]
     )
 
@@ -233,18 +233,16 @@ def _callee_nat_header_edits(
     if response.status >= 300 or response.cseq_method not in ("INVITE", "UPDATE"):
         return ()
     contact = remote_target(response)
-    real_address = real_address_for_contact(contact, b"", source)
-    if not real_address or not contact:
+    nat_address = nat_address_for_contact(contact, b"", source)
+    if not nat_address or not contact:
         return ()
     if not response.has(RECORD_ROUTE):  # in-dialog: the route set still has the old address
         if worker.features.dialog_observer is not None:
             return ()
-        return (
-            (response.first_header_index(CONTACT), contact_with_address(contact, real_address)),
-        )
+        return ((response.first_header_index(CONTACT), contact_with_address(contact, nat_address)),)
     route = worker.server_identity.record_route_prefixes[listener]
-    return edits_adding_callee_flow_token(
-        worker.branch_and_route_signer, route, response, contact, real_address
+    return build_edits_to_add_callee_flow_token(
+        worker.branch_and_route_signer, route, response, contact, nat_address
     )
 
 
@@ -267,7 +265,7 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
         return False
     hiding_state = None
     if not ack.has(ROUTE):
-        restored = get_topology_filter(worker).restore_request(ack)
+        restored = get_topology_hiding_hooks(worker).undo_hiding_in_request(ack)
         if restored is None:
             return False
         ack, hiding_state = restored
@@ -277,9 +275,9 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     if not try_remove_own_route_fast(forwarding):
         return False
     if forwarding.flow_tokens:
-        forwarding.rewrite_in_dialog_from_to()
+        forwarding.rewrite_from_and_to_headers_in_dialog()
     observer = worker.features.dialog_observer
-    if observer is not None and not observer.before_stateless_request(forwarding):
+    if observer is not None and not observer.before_stateless_forwarding(forwarding):
         return True
     target = target_for_request_uri(forwarding)
     address = forwarding.get_cached_target_address(target)
@@ -335,24 +333,26 @@ def _route_rewritten_ack(
         route(ack_request)
 
 
-def forward_ack_by_default(may_rewrite_from: bool, ack: ProxyRequest) -> None:
-    """Forward an ACK without the policy. See `_send_to_default_targets` for `may_rewrite_from`."""
-    if _send_to_default_targets(ack, may_rewrite_from):
-        report_ack_sent(ack)
+def forward_ack_without_policy(may_rewrite_from_header: bool, ack: ProxyRequest) -> None:
+    """Forward an ACK without the policy. See `_send_to_default_targets` for
+    `may_rewrite_from_header`.
+    """
+    if _send_to_default_targets(ack, may_rewrite_from_header):
+        notify_dialog_tracker_of_ack(ack)
 
 
-def report_ack_sent(ack: ProxyRequest) -> None:
+def notify_dialog_tracker_of_ack(ack: ProxyRequest) -> None:
     """Tell dialog tracking that an ACK was forwarded."""
     observer = ack.worker.features.dialog_observer
     if observer is not None:
         observer.on_ack_sent(ack.forwarding)
 
 
-def forward_unmatched_cancel(request: ProxyRequest, may_rewrite_from: bool) -> bool:
+def forward_unmatched_cancel(request: ProxyRequest, may_rewrite_from_header: bool) -> bool:
     """Forward a CANCEL without a transaction.
 
     Return False if it is not forwarded, for example because it matches no known call. See
-    `_send_to_default_targets` for `may_rewrite_from`.
+    `_send_to_default_targets` for `may_rewrite_from_header`.
     """
     observer = request.worker.features.dialog_observer
     if observer is not None and observer.take_over_orphaned_call_setup(
@@ -361,7 +361,7 @@ def forward_unmatched_cancel(request: ProxyRequest, may_rewrite_from: bool) -> b
         return True
     if not _prepare_stateless_request(request):
         return False
-    is_forwarded = _send_to_default_targets(request, may_rewrite_from)
+    is_forwarded = _send_to_default_targets(request, may_rewrite_from_header)
     if observer is None or not observer.peers_may_have_unreplicated_calls():
         return is_forwarded
     _send_cancel_to_likely_targets(request, observer)
@@ -378,24 +378,24 @@ def _prepare_stateless_request(request: ProxyRequest) -> bool:
         if not request.has_own_route and len(request.forwarding.get_remaining_routes()) > 0:
             pop_own_routes_using_dns_cache(request)
     if not request.has_own_route:
-        request.forwarding.topology_hiding_state = get_topology_filter(
+        request.forwarding.topology_hiding_state = get_topology_hiding_hooks(
             request.worker
-        ).hiding_state_of_invite(request.message)
+        ).find_hiding_state_of_invite(request.message)
     observer = request.worker.features.dialog_observer
     if observer is None or len(request.message.to_tag) == 0:
         return True
-    return observer.before_stateless_request(request.forwarding)
+    return observer.before_stateless_forwarding(request.forwarding)
 
 
-def _send_to_default_targets(request: ProxyRequest, may_rewrite_from: bool) -> bool:
+def _send_to_default_targets(request: ProxyRequest, may_rewrite_from_header: bool) -> bool:
     """Send an ACK or CANCEL to where its INVITE would go. Return False if it is dropped.
 
-    `may_rewrite_from` is True if the policy may have changed the From of the INVITE. A request
-    without this server's Route entry then gets an anonymous From, because the From that the callee
-    saw is no longer known.
+    `may_rewrite_from_header` is True if the policy may have changed the From of the INVITE. A
+    request without this server's Route entry then gets an anonymous From, because the From that the
+    callee saw is no longer known.
     """
     targets = _stateless_targets(request)
-    if may_rewrite_from and not request.has_own_route:
+    if may_rewrite_from_header and not request.has_own_route:
         request.forwarding.anonymize_from()
     return send_stateless_request(request, targets)
 

@@ -1,10 +1,12 @@
 cimport cython
 
 from proxy.sip.address cimport Address
-from proxy.core.hooks cimport Feature, get_topology_filter
+from proxy.core.hooks cimport Feature, get_topology_hiding_hooks
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.nat cimport is_private_address
-from proxy.dialog.record cimport find_leg_offset, dialog_key, read_leg_string, read_dialog_string
+from proxy.dialog.record cimport (
+    find_leg_offset, dialog_key, read_leg_field, read_dialog_string,
+)
 from proxy.dialog.validation cimport contact_of_request_recipient, is_same_user_host_and_port
 from proxy.registrar.lookup cimport Target, is_sips, has_tls_transport, lookup, target_for
 from proxy.core.next_hop.flows cimport (
@@ -23,15 +25,15 @@ cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_NAT_ADDRES
 cdef int CALLER_NAT_ADDRESS_INDEX, REPLACES, SIP_PORT, TO_URI_INDEX
 
 @cython.locals(target=Target, token_target=Target, dialog=Dialog, feature=Feature)
-cpdef Target target_for_request_uri(ForwardingState forwarding)
-cpdef retarget_if_flow_closed(ForwardingState forwarding, Target target)
+cpdef Target target_for_request_uri(ForwardingState forwarding_state)
+cpdef retarget_if_flow_closed(ForwardingState forwarding_state, Target target)
 @cython.locals(uri=Uri, caller=Uri, contact_uri=Uri, key=bytes, phone=Target)
 cpdef Target _out_of_dialog_target(WorkerContext worker, Message request, bytes request_uri)
-@cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, real_address=bytes, target=Target)
+@cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, nat_address=bytes, target=Target)
 cdef Target _target_from_replaces(WorkerContext worker, bytes replaces, bytes request_uri)
 @cython.locals(phone=Target, target=Target, feature=Feature)
-cpdef list reachable_targets(WorkerContext worker, object request, bytes called_uri, list phones)
+cpdef list reachable_targets(WorkerContext worker, object request, bytes called_uri, list contacts)
 @cython.locals(feature=Feature, status=int)
 cpdef int check_destination_allowed(
-    ForwardingState forwarding, Target target, Address address, bint is_from_dns
+    ForwardingState forwarding_state, Target target, Address address, bint is_from_dns
 ) except -1

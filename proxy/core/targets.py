@@ -12,7 +12,7 @@ from typing import Any
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
-from proxy.core.hooks import get_topology_filter
+from proxy.core.hooks import get_topology_hiding_hooks
 from proxy.core.next_hop.flows import (
     filter_reachable_targets,
     is_reachable,
@@ -29,7 +29,12 @@ from proxy.dialog.layout import (
     TO_URI_INDEX,
 )
 from proxy.dialog.nat import is_private_address
-from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_string
+from proxy.dialog.record import (
+    dialog_key,
+    find_leg_offset,
+    read_dialog_string,
+    read_leg_field,
+)
 from proxy.dialog.validation import contact_of_request_recipient, is_same_user_host_and_port
 from proxy.registrar.layout import TARGET_FROM_SIGNED_ROUTE_FLAG
 from proxy.registrar.lookup import Target, has_tls_transport, is_sips, lookup, target_for
@@ -42,7 +47,7 @@ from proxy.sip.references import split_replaces_value
 from proxy.sip.uri import aor_key, parse_uri, uri_with
 
 
-def target_for_request_uri(forwarding: ForwardingState) -> Target:
+def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
     """Return the target of a request that is forwarded to its Request-URI (RFC 3261 §16.5).
 
     The Request-URI may be the Contact of a phone behind NAT, with no proxy in between. The phone's
@@ -53,73 +58,76 @@ def target_for_request_uri(forwarding: ForwardingState) -> Target:
     single dialog record may then lack the address, whereas each pass through this server has its
     own Route entry.
     """
-    if not forwarding.message.to_tag:
-        if forwarding.flow_tokens:
-            for feature in forwarding.worker.features.hooks_for_target_encoded_in_own_route_entry:
-                token_target = feature.target_encoded_in_own_route_entry(forwarding)
+    if not forwarding_state.message.to_tag:
+        if forwarding_state.flow_tokens:
+            for feature in forwarding_state.worker.features.hooks_for_target_from_route_token:
+                token_target = feature.target_from_route_token(forwarding_state)
                 if token_target is not None:
                     return token_target
-        if not forwarding.get_remaining_routes():
+        if not forwarding_state.get_remaining_routes():
             return _out_of_dialog_target(
-                forwarding.worker, forwarding.message, forwarding.request_uri
+                forwarding_state.worker, forwarding_state.message, forwarding_state.request_uri
             )
-    target = target_for(forwarding.request_uri)
-    if forwarding.message.to_tag:
+    target = target_for(forwarding_state.request_uri)
+    if forwarding_state.message.to_tag:
         target.uri_source_flags = TARGET_FROM_SIGNED_ROUTE_FLAG
-    if forwarding.worker.server_identity.advertised_name_by_hostport and forwarding.message.to_tag:
-        target.our_name = _own_host_name_from_route(forwarding)
-    if forwarding.get_remaining_routes():
+    if (
+        forwarding_state.worker.server_identity.advertised_name_by_hostport
+        and forwarding_state.message.to_tag
+    ):
+        target.our_name = _own_host_name_from_route(forwarding_state)
+    if forwarding_state.get_remaining_routes():
         return target
-    dialog = forwarding.dialog
+    dialog = forwarding_state.dialog
     if (
         dialog is not None
         and dialog.callee_leg_offset >= 0
         and is_same_user_host_and_port(contact_of_request_recipient(dialog), target.uri)
     ):
         if dialog.from_caller:
-            target.received = read_leg_string(
+            target.received = read_leg_field(
                 dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX
             )
         else:
             target.received = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
-    if not target.received and forwarding.flow_tokens:
-        target.received = forwarding.recipient_nat_address(target.uri)
-    retarget_if_flow_closed(forwarding, target)
+    if not target.received and forwarding_state.flow_tokens:
+        target.received = forwarding_state.nat_address_from_flow_token(target.uri)
+    retarget_if_flow_closed(forwarding_state, target)
     return target
 
 
-def retarget_if_flow_closed(forwarding: ForwardingState, target: Target) -> None:
+def retarget_if_flow_closed(forwarding_state: ForwardingState, target: Target) -> None:
     """If the target's connection has closed, switch to the phone's current connection."""
-    if not is_reachable(forwarding.worker, target):
-        switch_to_current_flow(forwarding.worker, _recipient_aor(forwarding), target)
+    if not is_reachable(forwarding_state.worker, target):
+        switch_to_current_flow(forwarding_state.worker, _recipient_aor(forwarding_state), target)
 
 
-def _recipient_aor(forwarding: ForwardingState) -> bytes:
+def _recipient_aor(forwarding_state: ForwardingState) -> bytes:
     """Return the address of record of the party to which a request is going.
 
     This is normally the To URI. In a transferred call, the To header still names the party that has
     left, so the URI is read from the dialog record instead.
     """
-    dialog = forwarding.dialog
+    dialog = forwarding_state.dialog
     if (
         dialog is None
-        or not forwarding.message.to_tag
+        or not forwarding_state.message.to_tag
         or not has_bridge_state(dialog.encoded_record)
     ):
-        return forwarding.message.to_addr.uri
+        return forwarding_state.message.to_addr.uri
     return read_dialog_string(
         dialog.encoded_record, TO_URI_INDEX if dialog.from_caller else FROM_URI_INDEX
     )
 
 
-def _own_host_name_from_route(forwarding: ForwardingState) -> bytes:
+def _own_host_name_from_route(forwarding_state: ForwardingState) -> bytes:
     """Return the host name that the request's recipient uses for this server, as recorded in this
     server's Route entry; empty if there is none.
     """
-    routes = forwarding.message.values(ROUTE)[: forwarding.own_route_count]
+    routes = forwarding_state.message.values(ROUTE)[: forwarding_state.own_route_count]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
     names: dict[tuple[bytes, int], bytes] = (
-        forwarding.worker.server_identity.advertised_name_by_hostport
+        forwarding_state.worker.server_identity.advertised_name_by_hostport
     )
     return b"" if uri is None else names.get((uri.host, uri.port), b"")
 
@@ -145,14 +153,14 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
     return target_for(request_uri)
 
 
-def target_at_nat_address(contact: bytes, real_address: bytes, socket: bytes) -> Target:
+def make_target_behind_nat(contact: bytes, nat_address: bytes, socket: bytes) -> Target:
     """Return a target for a phone at its known real address, without a location lookup.
 
-    `contact` is the phone's Contact URI. `real_address` is the address at which the phone is
+    `contact` is the phone's Contact URI. `nat_address` is the address at which the phone is
     reached through NAT. `socket` is the listener to send from.
     """
     target = target_for(contact, b"", socket)
-    target.received = real_address
+    target.received = nat_address
     return target
 
 
@@ -168,7 +176,7 @@ def _target_from_replaces(
     if tracker is None:
         return None
     call_id, to_tag, from_tag = split_replaces_value(
-        get_topology_filter(worker).restore_replaces(replaces)
+        get_topology_hiding_hooks(worker).unmask_replaces_header(replaces)
     )
     for caller_tag, callee_tag in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = tracker.get_dialog(dialog_key(call_id, caller_tag))
@@ -178,60 +186,60 @@ def _target_from_replaces(
         if leg < 0:
             continue
         if callee_tag == to_tag:
-            contact = read_leg_string(dialog.encoded_record, leg, LEG_CONTACT_INDEX)
-            real_address = read_leg_string(dialog.encoded_record, leg, LEG_NAT_ADDRESS_INDEX)
+            contact = read_leg_field(dialog.encoded_record, leg, LEG_CONTACT_INDEX)
+            nat_address = read_leg_field(dialog.encoded_record, leg, LEG_NAT_ADDRESS_INDEX)
             aor = read_dialog_string(dialog.encoded_record, TO_URI_INDEX)
         else:
             contact = read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX)
-            real_address = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
+            nat_address = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
             aor = read_dialog_string(dialog.encoded_record, FROM_URI_INDEX)
         if is_same_user_host_and_port(contact, request_uri):
             target = target_for(request_uri)
             target.methods = ALL_METHODS_MASK  # marks the target as a registered phone
-            target.received = party_address_after_reconnect(worker, aor, contact, real_address)
+            target.received = party_address_after_reconnect(worker, aor, contact, nat_address)
             return target
     return None
 
 
 def reachable_targets(
-    worker: WorkerContext, request: Any, called_uri: bytes, phones: list[Target]
+    worker: WorkerContext, request: Any, called_uri: bytes, contacts: list[Target]
 ) -> list[Target]:
-    """Return the targets through which the registered contacts `phones` can be reached.
+    """Return the targets through which the registered contacts `contacts` can be reached.
 
     A contact that only another node can reach is routed via that node. For a sips: URI, only
     contacts with TLS are used.
     """
     if is_sips(called_uri):
-        phones = [phone for phone in phones if is_secure_target(phone)]
+        contacts = [phone for phone in contacts if is_reached_over_tls(phone)]
     for feature in worker.features.hooks_for_select_contacts:
-        phones = feature.select_contacts(request, called_uri, phones)
+        contacts = feature.select_contacts(request, called_uri, contacts)
     for feature in worker.features.hooks_for_method_triggers_push_notification:
         if feature.method_triggers_push_notification(request.method):
             return [
                 target
-                for target in phones
+                for target in contacts
                 if target.push_notification_data or is_reachable(worker, target)
             ]
-    return filter_reachable_targets(worker, phones)
+    return filter_reachable_targets(worker, contacts)
 
 
-def is_secure_target(phone: Target) -> bool:
+def is_reached_over_tls(target: Target) -> bool:
     """Return True if requests to a registered contact travel over TLS.
 
     That is so if the phone has registered over a TLS or WSS connection, or if it is reached
     directly at a sips: Contact.
     """
-    return has_tls_transport(phone.received) or (is_sips(phone.uri) and not phone.received)
+    return has_tls_transport(target.received) or (is_sips(target.uri) and not target.received)
 
 
 def check_destination_allowed(
-    forwarding: ForwardingState, target: Target, address: Address, is_from_dns: bool
+    forwarding_state: ForwardingState, target: Target, address: Address, is_from_dns: bool
 ) -> int:
     """Ask the installed features, such as toll fraud protection, whether a request may be sent to
     `address`. Return 0 if all allow it, or else the SIP status code with which the branch fails.
     """
-    for feature in forwarding.worker.features.hooks_for_check_destination:
-        status = feature.check_destination(forwarding, target, address, is_from_dns)
+    for feature in forwarding_state.worker.features.hooks_for_check_destination:
+        status = feature.check_destination(forwarding_state, target, address, is_from_dns)
         if status:
             return status
     return 0

@@ -13,7 +13,7 @@ from dataclasses import dataclass, fields
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.fields import read_extension_field_value
+from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET
 from proxy.dialog.states import DialogState
 from proxy.shm.little_endian import get_u32
@@ -33,7 +33,7 @@ class CallPartyReference(NamedTuple):
     is_caller: bool
 
     @property
-    def other_party_endpoint(self) -> CallPartyReference:
+    def opposite_party(self) -> CallPartyReference:
         """The `CallPartyReference` of the other party in this call: the callee if this one is the
         caller, and the caller otherwise.
         """
@@ -41,7 +41,7 @@ class CallPartyReference(NamedTuple):
 
 
 @dataclass(slots=True)
-class SerializableState:
+class SerializableDialogData:
     """Base class of the dataclasses that are serialized as name/value pairs inside a dialog
     record.
     """
@@ -74,7 +74,7 @@ class SerializableState:
 
 
 @dataclass(slots=True)
-class Bridge(SerializableState):
+class Bridge(SerializableDialogData):
     """The stored link from one call to the call that it is bridged with, for example by a transfer.
 
     One party has left each of the two calls, and messages are passed between the two parties that
@@ -103,7 +103,7 @@ class Bridge(SerializableState):
     }
 
     @property
-    def bridged_endpoint(self) -> CallPartyReference | None:
+    def bridged_call_reference(self) -> CallPartyReference | None:
         """A reference to the call that this one is bridged to, or None if there is none.
 
         The reference identifies the party that has left that call, not the party that remains.
@@ -119,7 +119,7 @@ class Bridge(SerializableState):
 
 
 @dataclass(slots=True)
-class TransferState(SerializableState):
+class TransferState(SerializableDialogData):
     """The state of a call transfer in progress, stored with the call in which it was requested."""
 
     step: bytes = b""
@@ -236,7 +236,7 @@ class TransferState(SerializableState):
         )
 
     @property
-    def has_both_parties(self) -> bool:
+    def has_transferor_and_transferee(self) -> bool:
         """True if neither the transferor nor the transferee has hung up."""
         return not self.has_transferor_left and not self.is_call_ending
 
@@ -262,7 +262,7 @@ class TransferState(SerializableState):
 
 
 @dataclass(slots=True)
-class ParkingState(SerializableState):
+class ParkingState(SerializableDialogData):
     """The parking state stored in the dialog record of a parked call, or of the call that retrieves
     one.
 
@@ -307,43 +307,43 @@ STEP_CALLS_BRIDGED: Final = b"joined"
 STEP_TRANSFER_FAILED: Final = b"failed"
 
 
-def has_bridge_state(payload: bytes) -> bool:
+def has_bridge_state(encoded_dialog: bytes) -> bool:
     """Return True if an encoded dialog record has state for a bridged, transferred or parked
     call.
     """
-    return get_u32(payload, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE != 0
+    return get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE != 0
 
 
-def read_extension_field(payload: bytes, name: bytes) -> bytes:
+def read_optional_field(encoded_dialog: bytes, name: bytes) -> bytes:
     """Return the optional named field `name` of an encoded dialog record, or empty bytes if it is
     not set.
     """
-    return read_extension_field_value(payload, name)
+    return read_optional_field_value(encoded_dialog, name)
 
 
-def read_bridge(payload: bytes) -> Bridge | None:
+def read_bridge_state(encoded_dialog: bytes) -> Bridge | None:
     """Return the `Bridge` stored in an encoded dialog record, which says which party has left the
     call and to which other call it is now bridged. Return None if no party has left.
     """
-    encoded = read_extension_field(payload, b"joined")
+    encoded = read_optional_field(encoded_dialog, b"joined")
     return Bridge.decode(encoded) if encoded else None
 
 
-def read_transfer_state(payload: bytes) -> TransferState | None:
+def read_transfer_state(encoded_dialog: bytes) -> TransferState | None:
     """Return the state of the call transfer that is in progress in an encoded dialog record, or
     None if there is none.
     """
-    encoded = read_extension_field(payload, b"plan")
+    encoded = read_optional_field(encoded_dialog, b"plan")
     return TransferState.decode(encoded) if encoded else None
 
 
-def read_parking_state(payload: bytes) -> ParkingState | None:
+def read_parking_state(encoded_dialog: bytes) -> ParkingState | None:
     """Return the call parking state stored in an encoded dialog record, or None if it has none."""
-    encoded = read_extension_field(payload, b"parked")
+    encoded = read_optional_field(encoded_dialog, b"parked")
     return ParkingState.decode(encoded) if encoded else None
 
 
-def is_leg_answered_by_server(record: DialogRecord, leg: Leg) -> bool:
+def is_leg_answered_locally(record: DialogRecord, leg: Leg) -> bool:
     """Return True if this server itself answered the callee leg, as it does for a parked call."""
     return (
         bool(record.parking_state)
@@ -351,7 +351,7 @@ def is_leg_answered_by_server(record: DialogRecord, leg: Leg) -> bool:
     )
 
 
-def is_departed_party_caller(record: DialogRecord) -> bool | None:
+def has_caller_left_call(record: DialogRecord) -> bool | None:
     """Return True if the caller has left the call, False if the callee has, and None if neither
     has.
 
@@ -360,11 +360,11 @@ def is_departed_party_caller(record: DialogRecord) -> bool | None:
     return bool(Bridge.decode(record.bridge_state).has_caller_left) if record.bridge_state else None
 
 
-def is_party_present(record: DialogRecord, to_caller: bool) -> bool:
-    """Return True if a party has neither hung up nor been transferred away. `to_caller` selects the
+def is_party_still_in_call(record: DialogRecord, is_caller: bool) -> bool:
+    """Return True if a party has neither hung up nor been transferred away. `is_caller` selects the
     caller if True, and the callee if False.
     """
-    return is_departed_party_caller(record) is not to_caller
+    return has_caller_left_call(record) is not is_caller
 
 
 def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -> None:
@@ -372,14 +372,14 @@ def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -
     the state.
     """
     record.transfer_state = b"" if transfer is None else transfer.encode()
-    update_has_bridge_state_flag(record)
+    recompute_bridge_flag(record)
 
 
-def mark_party_as_departed(
+def mark_party_as_having_left(
     record: DialogRecord,
-    departed_end: CallPartyReference,
-    partner: CallPartyReference | None = None,
-    partner_unique_did: bytes = b"",
+    leaving_party: CallPartyReference,
+    bridged_call: CallPartyReference | None = None,
+    bridged_dialog_id: bytes = b"",
     transfer_call_key: bytes = b"",
 ) -> None:
     """Store in a dialog record that one party has left the call, and optionally bridge the call to
@@ -387,29 +387,30 @@ def mark_party_as_departed(
 
     Args:
         record: The call's dialog record.
-        departed_end: The party, caller or callee, that has left this call.
-        partner: The party that has left the other call, or None if there is no call to bridge to.
-        partner_unique_did: The ID under which CDRs name the other call. Without `partner`, it is
+        leaving_party: The party, caller or callee, that has left this call.
+        bridged_call: The party that has left the other call, or None if there is no call to bridge
+        to. bridged_dialog_id: The ID under which CDRs name the other call. Without `bridged_call`,
+        it is
             the ID of the call that this one was last bridged to.
         transfer_call_key: If this call takes part in a transfer, the key of the dialog in which
             that transfer was requested.
     """
     bridge = Bridge(
-        departed_end.callee_tag,
-        int(departed_end.is_caller),
-        bridged_unique_dialog_id=partner_unique_did,
+        leaving_party.callee_tag,
+        int(leaving_party.is_caller),
+        bridged_unique_dialog_id=bridged_dialog_id,
         transfer_dialog_key=transfer_call_key,
     )
-    if partner is not None:
-        bridge.bridged_dialog_key = partner.dialog_key
-        bridge.bridged_dialog_id = partner.dialog_id
-        bridge.bridged_callee_tag = partner.callee_tag
-        bridge.has_bridged_caller_left = int(partner.is_caller)
+    if bridged_call is not None:
+        bridge.bridged_dialog_key = bridged_call.dialog_key
+        bridge.bridged_dialog_id = bridged_call.dialog_id
+        bridge.bridged_callee_tag = bridged_call.callee_tag
+        bridge.has_bridged_caller_left = int(bridged_call.is_caller)
     record.bridge_state = bridge.encode()
-    update_has_bridge_state_flag(record)
+    recompute_bridge_flag(record)
 
 
-def update_has_bridge_state_flag(record: DialogRecord) -> None:
+def recompute_bridge_flag(record: DialogRecord) -> None:
     """Update the record's `FLAG_HAS_BRIDGE_STATE` flag after a change.
 
     The flag is set if the record has bridge, transfer or parking state, and cleared otherwise.
@@ -427,7 +428,9 @@ def confirm_leg(leg: Leg, record: DialogRecord) -> None:
     record.state = DialogState.CONFIRMED
 
 
-def from_and_to_values(record: DialogRecord, callee: Leg, to_caller: bool) -> tuple[bytes, bytes]:
+def build_from_and_to_headers(
+    record: DialogRecord, callee: Leg, to_caller: bool
+) -> tuple[bytes, bytes]:
     """Return the From and To header values for an in-dialog request to the caller (if `to_caller`
     is True) or to `callee`. They have the URIs and tags that the recipient has seen before.
     """
@@ -470,7 +473,7 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     return generated + max(last_cseq - shift_base, 0) if generated else last_cseq
 
 
-def adjust_cseq_shift_for_new_peer(
+def adjust_cseq_offset_after_transfer(
     leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int
 ) -> None:
     """Adjust the offset that is added to the CSeq of requests forwarded to a party, after a

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from proxy.dialog.bridge import read_bridge
+from proxy.dialog.bridge import read_bridge_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 
 
-def bridged_dialog(tracker: DialogTracker, dialog: Dialog) -> Dialog | None:
+def find_other_dialog_of_bridge(tracker: DialogTracker, dialog: Dialog) -> Dialog | None:
     """Return the dialog that `dialog` is bridged to, or None if there is none."""
-    bridge = read_bridge(dialog.encoded_record)
-    end = None if bridge is None else bridge.bridged_endpoint
+    bridge = read_bridge_state(dialog.encoded_record)
+    end = None if bridge is None else bridge.bridged_call_reference
     if end is None:
         return None
     partner = tracker.get_dialog(end.dialog_key)

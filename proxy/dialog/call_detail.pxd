@@ -1,9 +1,9 @@
 cimport cython
 
-from proxy.dialog.ended_call cimport read_caller_account, read_steady_time_ms
-from proxy.dialog.fields cimport read_extension_field_value
-from proxy.dialog.record cimport read_dialog_string, read_leg_string
-from proxy.shm.named_values cimport decode_pairs, find_pair_value
+from proxy.dialog.ended_call cimport read_caller_account, read_time_without_clock_jumps_ms
+from proxy.dialog.fields cimport read_optional_field_value
+from proxy.dialog.record cimport read_dialog_string, read_leg_field
+from proxy.shm.named_values cimport decode_pairs, find_value_by_name
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte
@@ -28,33 +28,33 @@ cdef tuple _ENDING_PARTY_BY_REASON_ID, _END_REASON_TEXTS_AS_BYTES, REMOTE_REJECT
 cdef BytesBuilder _cdr_buffer
 
 @cython.locals(line=BytesBuilder, leg=Py_ssize_t)
-cpdef bytes format_cdr(bytes key, bytes payload, tuple variables)
+cpdef bytes format_cdr(bytes key, bytes encoded_dialog, tuple variables)
 @cython.locals(p="const unsigned char *", key_bytes="const unsigned char *", line=BytesBuilder,
                tag_at=Py_ssize_t, tag_end=Py_ssize_t, account=bytes, forwarder=bytes, source=bytes,
                bridge=bytes, destination=bytes)
-cdef int _add_party_fields_to_cdr(bytes key, bytes payload, Py_ssize_t leg_offset) except -1
+cdef int _add_party_fields_to_cdr(bytes key, bytes encoded_dialog, Py_ssize_t leg_offset) except -1
 @cython.locals(p="const unsigned char *", answered_ms="unsigned long long", start="long long",
                answer_time_ms="long long", end="long long")
-cdef int _add_time_fields_to_cdr(bytes payload) except -1
+cdef int _add_time_fields_to_cdr(bytes encoded_dialog) except -1
 @cython.locals(
     p="const unsigned char *", is_answered=bint, reason="unsigned int", rejected_by=bytes,
     is_local=bint,
 )
-cdef int _add_outcome_fields_to_cdr(bytes payload) except -1
+cdef int _add_outcome_fields_to_cdr(bytes encoded_dialog) except -1
 @cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, variable=bytes,
                index=Py_ssize_t)
-cdef int _add_profiles_and_variables_to_cdr(bytes payload, tuple variables) except -1
+cdef int _add_profiles_and_variables_to_cdr(bytes encoded_dialog, tuple variables) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, statistics=bytes, attest=bytes,
                verstat=bytes, flags="unsigned int")
-cdef int _add_optional_fields_to_cdr(bytes payload, Py_ssize_t leg_offset) except -1
+cdef int _add_optional_fields_to_cdr(bytes encoded_dialog, Py_ssize_t leg_offset) except -1
 cdef bytes _media_stats_field(bytes statistics)
 @cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
-cdef int _add_other_answered_legs_to_cdr(bytes payload, Py_ssize_t main_leg_offset) except -1
+cdef int _add_other_answered_legs_to_cdr(bytes encoded_dialog, Py_ssize_t main_leg_offset) except -1
 @cython.locals(
     p="const unsigned char *", answering_leg=Py_ssize_t, last_leg=Py_ssize_t, leg=Py_ssize_t,
     answered_ms="unsigned long long",
 )
-cdef Py_ssize_t _find_answering_leg_offset(bytes payload) except -1
+cdef Py_ssize_t _find_answering_leg_offset(bytes encoded_dialog) except -1
 @cython.locals(p="const unsigned char *", end=Py_ssize_t)
 cdef bytes _host_of_address(bytes source)
 @cython.locals(p="const unsigned char *", is_plain="const unsigned char *", line=BytesBuilder,

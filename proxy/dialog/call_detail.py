@@ -18,8 +18,8 @@ from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
 )
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.ended_call import read_caller_account, read_steady_time_ms
-from proxy.dialog.fields import read_extension_field_value
+from proxy.dialog.ended_call import read_caller_account, read_time_without_clock_jumps_ms
+from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
@@ -45,10 +45,10 @@ from proxy.dialog.layout import (
     TO_URI_INDEX,
     VARIABLES_INDEX,
 )
-from proxy.dialog.record import read_dialog_string, read_leg_string
+from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.states import END_REASON_TEXTS, EndReason
-from proxy.shm.named_values import decode_pairs, find_pair_value
+from proxy.shm.named_values import decode_pairs, find_value_by_name
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
@@ -85,23 +85,23 @@ def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CallDeta
     return cdr
 
 
-def format_cdr(key: bytes, payload: bytes, variables: tuple[bytes, ...]) -> bytes:
+def format_cdr(key: bytes, encoded_dialog: bytes, variables: tuple[bytes, ...]) -> bytes:
     """Return the CDR of a call as one line of JSON, with its line feed."""
     line = _cdr_buffer
     line.reset()
-    leg = _find_answering_leg_offset(payload)
-    _add_party_fields_to_cdr(key, payload, leg)
-    _add_time_fields_to_cdr(payload)
-    _add_outcome_fields_to_cdr(payload)
-    _add_profiles_and_variables_to_cdr(payload, variables)
-    _add_optional_fields_to_cdr(payload, leg)
+    leg = _find_answering_leg_offset(encoded_dialog)
+    _add_party_fields_to_cdr(key, encoded_dialog, leg)
+    _add_time_fields_to_cdr(encoded_dialog)
+    _add_outcome_fields_to_cdr(encoded_dialog)
+    _add_profiles_and_variables_to_cdr(encoded_dialog, variables)
+    _add_optional_fields_to_cdr(encoded_dialog, leg)
     line.add(b"}\n")
     return line.to_bytes()
 
 
-def _add_party_fields_to_cdr(key: bytes, payload: bytes, leg_offset: int) -> int:
+def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int) -> int:
     """Append the CDR fields that identify the call, its caller and callee, and the billed user."""
-    p, key_bytes, line = payload, key, _cdr_buffer
+    p, key_bytes, line = encoded_dialog, key, _cdr_buffer
     line.add(b'{"did":"')
     _add_hex_number_to_cdr(get_u16(p, DIALOG_ID_NODE_OFFSET))
     line.add(b".")
@@ -119,20 +119,20 @@ def _add_party_fields_to_cdr(key: bytes, payload: bytes, leg_offset: int) -> int
     )
     _add_json_string_to_cdr(
         b',"callee_tag":',
-        read_leg_string(payload, leg_offset, LEG_TAG_INDEX) if leg_offset else EMPTY_BYTES,
+        read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX) if leg_offset else EMPTY_BYTES,
     )
-    _add_json_string_to_cdr(b',"caller":', read_dialog_string(payload, FROM_URI_INDEX))
-    _add_json_string_to_cdr(b',"callee":', read_dialog_string(payload, TO_URI_INDEX))
+    _add_json_string_to_cdr(b',"caller":', read_dialog_string(encoded_dialog, FROM_URI_INDEX))
+    _add_json_string_to_cdr(b',"callee":', read_dialog_string(encoded_dialog, TO_URI_INDEX))
     account, forwarder = (
-        read_caller_account(payload),
-        read_extension_field_value(payload, b"forwarded_by"),
+        read_caller_account(encoded_dialog),
+        read_optional_field_value(encoded_dialog, b"forwarded_by"),
     )
-    source = read_dialog_string(payload, SOURCE_ADDRESS_INDEX)
-    bridge = read_extension_field_value(payload, b"joined")
+    source = read_dialog_string(encoded_dialog, SOURCE_ADDRESS_INDEX)
+    bridge = read_optional_field_value(encoded_dialog, b"joined")
     _add_json_string_to_cdr(b',"account":', account)
     _add_json_string_to_cdr(b',"forwarded_by":', forwarder)
     _add_json_string_to_cdr(
-        b',"transferred_by":', read_extension_field_value(payload, b"transferred_by")
+        b',"transferred_by":', read_optional_field_value(encoded_dialog, b"transferred_by")
     )
     _add_json_string_to_cdr(b',"billed_to":', forwarder or account or _host_of_address(source))
     _add_json_string_to_cdr(
@@ -140,26 +140,34 @@ def _add_party_fields_to_cdr(key: bytes, payload: bytes, leg_offset: int) -> int
     )
     _add_json_string_to_cdr(b',"source":', source)
     destination = (
-        read_leg_string(payload, leg_offset, LEG_DESTINATION_INDEX) if leg_offset else EMPTY_BYTES
+        read_leg_field(encoded_dialog, leg_offset, LEG_DESTINATION_INDEX)
+        if leg_offset
+        else EMPTY_BYTES
     )
     return _add_json_string_to_cdr(b',"destination":', destination)
 
 
-def _add_time_fields_to_cdr(payload: bytes) -> int:
+def _add_time_fields_to_cdr(encoded_dialog: bytes) -> int:
     """Append the call's timestamps and durations to the CDR being built.
 
     Timestamps are wall-clock times. Durations are unaffected by changes of the system clock
     (clock_steps.py).
     """
-    p = payload
+    p = encoded_dialog
     answered_ms = get_u64(p, ANSWERED_MS_OFFSET)
     _add_seconds_to_cdr(b',"start":', get_u64(p, CREATED_MS_OFFSET))
     _add_time_or_null_to_cdr(b',"answer":', answered_ms)
     _add_seconds_to_cdr(b',"end":', get_u64(p, ENDED_MS_OFFSET))
-    start = read_steady_time_ms(payload, CREATED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD)
-    end = read_steady_time_ms(payload, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
+    start = read_time_without_clock_jumps_ms(
+        encoded_dialog, CREATED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
+    )
+    end = read_time_without_clock_jumps_ms(
+        encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
+    )
     answer_time_ms = (
-        read_steady_time_ms(payload, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
+        read_time_without_clock_jumps_ms(
+            encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+        )
         if answered_ms
         else end
     )
@@ -167,11 +175,11 @@ def _add_time_fields_to_cdr(payload: bytes) -> int:
     return _add_seconds_to_cdr(b',"duration":', end - answer_time_ms if end > answer_time_ms else 0)
 
 
-def _add_outcome_fields_to_cdr(payload: bytes) -> int:
+def _add_outcome_fields_to_cdr(encoded_dialog: bytes) -> int:
     """Append the CDR fields that say how the call ended and where it was routed."""
-    p = payload
+    p = encoded_dialog
     is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
-    rejected_by = read_extension_field_value(payload, b"refuser")
+    rejected_by = read_optional_field_value(encoded_dialog, b"refuser")
     is_local = (
         reason == END_REASON_FAILED
         and len(rejected_by) > 0
@@ -186,20 +194,22 @@ def _add_outcome_fields_to_cdr(payload: bytes) -> int:
     _add_json_string_to_cdr(b',"refused_by":', EMPTY_BYTES if is_answered else rejected_by)
     _add_json_string_to_cdr(
         b',"phrase":',
-        EMPTY_BYTES if is_answered else read_extension_field_value(payload, b"phrase"),
+        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"phrase"),
     )
-    _add_json_string_to_cdr(b',"gateways":', read_extension_field_value(payload, b"gateways"))
-    return _add_json_string_to_cdr(b',"number":', read_extension_field_value(payload, b"number"))
+    _add_json_string_to_cdr(b',"gateways":', read_optional_field_value(encoded_dialog, b"gateways"))
+    return _add_json_string_to_cdr(
+        b',"number":', read_optional_field_value(encoded_dialog, b"number")
+    )
 
 
-def _add_profiles_and_variables_to_cdr(payload: bytes, variables: tuple[bytes, ...]) -> int:
+def _add_profiles_and_variables_to_cdr(encoded_dialog: bytes, variables: tuple[bytes, ...]) -> int:
     """Append the call's dialog profiles to the CDR, and the dialog variables named in
     `variables`.
     """
     line = _cdr_buffer
     line.add(b',"profiles":[')
     separator = b"["
-    for name, value in decode_pairs(read_dialog_string(payload, PROFILES_INDEX)):
+    for name, value in decode_pairs(read_dialog_string(encoded_dialog, PROFILES_INDEX)):
         _add_json_string_to_cdr(separator, name)
         _add_json_string_to_cdr(b",", value)
         line.add(b"]")
@@ -208,7 +218,7 @@ def _add_profiles_and_variables_to_cdr(payload: bytes, variables: tuple[bytes, .
     separator = EMPTY_BYTES
     for index in range(len(variables)):
         name = variables[index]
-        variable = find_pair_value(read_dialog_string(payload, VARIABLES_INDEX), name)
+        variable = find_value_by_name(read_dialog_string(encoded_dialog, VARIABLES_INDEX), name)
         if variable is not None and variables.index(name) == index:
             _add_json_string_to_cdr(separator, name)
             _add_json_string_to_cdr(b":", variable)
@@ -216,20 +226,20 @@ def _add_profiles_and_variables_to_cdr(payload: bytes, variables: tuple[bytes, .
     return line.add(b"}")
 
 
-def _add_optional_fields_to_cdr(payload: bytes, leg_offset: int) -> int:
+def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     """Append the CDR fields that are omitted when they do not apply to the call."""
-    p, line = payload, _cdr_buffer
-    statistics = read_extension_field_value(payload, b"heard")
+    p, line = encoded_dialog, _cdr_buffer
+    statistics = read_optional_field_value(encoded_dialog, b"heard")
     if statistics:
         line.add(_media_stats_field(statistics))
-    _add_other_answered_legs_to_cdr(payload, leg_offset)
+    _add_other_answered_legs_to_cdr(encoded_dialog, leg_offset)
     attest, verstat = (
-        read_extension_field_value(payload, b"attest"),
-        read_extension_field_value(payload, b"verstat"),
+        read_optional_field_value(encoded_dialog, b"attest"),
+        read_optional_field_value(encoded_dialog, b"verstat"),
     )
     if attest or verstat:
         _add_json_string_to_cdr(b',"attest":', attest)
-        _add_json_string_to_cdr(b',"origid":', read_extension_field_value(payload, b"origid"))
+        _add_json_string_to_cdr(b',"origid":', read_optional_field_value(encoded_dialog, b"origid"))
         _add_json_string_to_cdr(b',"verstat":', verstat)
     flags = get_u32(p, FLAGS_OFFSET)
     if flags & FLAG_ANSWER_INFERRED_FROM_BYE:
@@ -254,21 +264,24 @@ def _media_stats_field(statistics: bytes) -> bytes:
         return EMPTY_BYTES
 
 
-def _add_other_answered_legs_to_cdr(payload: bytes, main_leg_offset: int) -> int:
+def _add_other_answered_legs_to_cdr(encoded_dialog: bytes, main_leg_offset: int) -> int:
     """Append to the CDR the additional callees that answered a forked INVITE.
 
     `main_leg_offset` is the offset of the leg that the CDR already names as the callee.
     """
-    p, line = payload, _cdr_buffer
+    p, line = encoded_dialog, _cdr_buffer
     has_forks = False
     leg = RECORD_HEADER_BYTES
     while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         if leg != main_leg_offset and get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
             line.add(b"," if has_forks else b',"forks":[')
             has_forks = True
-            _add_json_string_to_cdr(b'{"callee_tag":', read_leg_string(payload, leg, LEG_TAG_INDEX))
             _add_json_string_to_cdr(
-                b',"destination":', read_leg_string(payload, leg, LEG_DESTINATION_INDEX)
+                b'{"callee_tag":', read_leg_field(encoded_dialog, leg, LEG_TAG_INDEX)
+            )
+            _add_json_string_to_cdr(
+                b',"destination":',
+                read_leg_field(encoded_dialog, leg, LEG_DESTINATION_INDEX),
             )
             _add_seconds_to_cdr(b',"answer":', get_u64(p, leg + LEG_ANSWERED_MS_OFFSET))
             _add_time_or_null_to_cdr(b',"end":', get_u64(p, leg + LEG_ENDED_MS_OFFSET))
@@ -277,11 +290,11 @@ def _add_other_answered_legs_to_cdr(payload: bytes, main_leg_offset: int) -> int
     return line.add(b"]") if has_forks else 0
 
 
-def _find_answering_leg_offset(payload: bytes) -> int:
+def _find_answering_leg_offset(encoded_dialog: bytes) -> int:
     """Return the offset in a dialog record of the callee leg that answered first. If none answered,
     return that of the last leg, or 0 if there are no legs.
     """
-    p = payload
+    p = encoded_dialog
     answering_leg = last_leg = 0
     leg = RECORD_HEADER_BYTES
     while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:

@@ -13,11 +13,11 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from proxy.dialog.fields import read_extension_field_value
+from proxy.dialog.fields import read_optional_field_value
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 
-# extension fields
+# optional fields
 CLOCK_ADJUSTMENT_AT_CALL_START_FIELD: Final = b"start_step"
 CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD: Final = b"answer_step"
 CLOCK_ADJUSTMENT_AT_CALL_END_FIELD: Final = b"end_step"
@@ -41,11 +41,11 @@ def decode_clock_step(value: bytes) -> int:
     return int.from_bytes(value[:8], "little", signed=True)
 
 
-def read_clock_step(payload: bytes, field_name: bytes) -> int:
+def read_system_clock_jump_ms(encoded_dialog: bytes, field_name: bytes) -> int:
     """Return the system clock adjustment in ms that a dialog record stores in the field
     `field_name`.
     """
-    return decode_clock_step(read_extension_field_value(payload, field_name))
+    return decode_clock_step(read_optional_field_value(encoded_dialog, field_name))
 
 
 class SteadyClock:

@@ -10,7 +10,8 @@ cdef int LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET
 
 @cython.locals(generated="unsigned int", shift_base="unsigned int")
 cpdef unsigned int forwarded_cseq(
-    bytes payload, Py_ssize_t leg_offset, bint to_caller, unsigned int received_cseq) except? 0
+    bytes encoded_dialog, Py_ssize_t leg_offset, bint to_caller,
+    unsigned int received_cseq) except? 0
 @cython.locals(generated="unsigned int", shift_base="unsigned int")
 cpdef unsigned int original_cseq(
-    bytes payload, Py_ssize_t leg_offset, bint to_caller, unsigned int sent_cseq) except? 0
+    bytes encoded_dialog, Py_ssize_t leg_offset, bint to_caller, unsigned int sent_cseq) except? 0

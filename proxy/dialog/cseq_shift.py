@@ -31,19 +31,21 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
 
-def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cseq: int) -> int:
+def forwarded_cseq(
+    encoded_dialog: bytes, leg_offset: int, to_caller: bool, received_cseq: int
+) -> int:
     """Return the CSeq with which to forward an in-dialog request that arrived with `received_cseq`.
     The two differ if this server has inserted requests of its own into the dialog.
     """
     generated = get_u32(
-        payload,
+        encoded_dialog,
         leg_offset
         + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET),
     )
     if generated == 0:
         return received_cseq
     shift_base = get_u32(
-        payload,
+        encoded_dialog,
         leg_offset
         + (
             LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET
@@ -54,7 +56,7 @@ def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cs
     if received_cseq > shift_base:
         return received_cseq + generated - shift_base
     return received_cseq + get_u32(
-        payload,
+        encoded_dialog,
         leg_offset
         + (
             LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET
@@ -64,12 +66,12 @@ def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cs
     )
 
 
-def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: int) -> int:
+def original_cseq(encoded_dialog: bytes, leg_offset: int, to_caller: bool, sent_cseq: int) -> int:
     """Return the CSeq that a request had when it arrived, given the CSeq `sent_cseq` with which it
     was forwarded. The two differ if this server has inserted requests of its own into the dialog.
     """
     generated = get_u32(
-        payload,
+        encoded_dialog,
         leg_offset
         + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET),
     )
@@ -77,7 +79,7 @@ def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: i
         return sent_cseq
     if sent_cseq > generated:
         shift_base = get_u32(
-            payload,
+            encoded_dialog,
             leg_offset
             + (
                 LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET
@@ -87,7 +89,7 @@ def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: i
         )
         return sent_cseq - generated + shift_base
     return sent_cseq - get_u32(
-        payload,
+        encoded_dialog,
         leg_offset
         + (
             LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET

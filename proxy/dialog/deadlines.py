@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from proxy.dialog import layout
-from proxy.dialog.bridge import ParkingState, is_party_present
+from proxy.dialog.bridge import ParkingState, is_party_still_in_call
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.session_timers import active_session_timers
 from proxy.dialog.states import DialogState, EndReason
@@ -149,7 +149,12 @@ def pings_due(
         rounds = (now - answered_at) // interval
         is_due = rounds > 0 and answered_at + rounds * interval >= record.next_check_at
         is_needed = method == "INVITE" or to_caller not in method_by_party
-        if record.flags & bit and is_due and is_needed and is_party_present(record, to_caller):
+        if (
+            record.flags & bit
+            and is_due
+            and is_needed
+            and is_party_still_in_call(record, to_caller)
+        ):
             method_by_party[to_caller] = method
     return [DialogKeepalivePing(to_caller, method) for to_caller, method in method_by_party.items()]
 
@@ -176,7 +181,7 @@ def _next_parked_call_check_time(record: DialogRecord) -> int:
 def is_parked_call_unacked(record: DialogRecord, parking_state: ParkingState) -> bool:
     """Return True if a parked caller has not yet acknowledged this server's 2xx."""
     is_new = record.state == DialogState.CONFIRMED_NA and parking_state.local_to_tag != b""
-    return is_new and is_party_present(record, True)
+    return is_new and is_party_still_in_call(record, True)
 
 
 def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> int:

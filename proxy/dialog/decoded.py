@@ -3,7 +3,7 @@
 The two dataclasses define everything that is known about a call. A field added to either is stored,
 merged, written to the database and replicated without further code. `_declare_int_field` and
 `_declare_string_field` fields have fixed positions in the binary layout. Fields added after version
-0.1.0 are extension fields (`declare_extension_field`), stored by name.
+0.1.0 are optional fields (`declare_optional_field`), stored by name.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from proxy.dialog import layout
-from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_string
+from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_field
 from proxy.dialog.states import END_REASON_TEXTS, DialogState, EndReason
 from proxy.errors import CorruptRecord
 from proxy.shm.little_endian import put_u16, put_u32
@@ -36,10 +36,10 @@ def _declare_string_field(index: int) -> Any:
     return field(default=b"", metadata={"text": index})
 
 
-def declare_extension_field(name: bytes) -> Any:
+def declare_optional_field(name: bytes) -> Any:
     """Declare a dataclass field that the dialog record stores as a name/value pair under `name`.
 
-    Such extension fields have no fixed position, and sipherd versions that do not know one preserve
+    Such optional fields have no fixed position, and sipherd versions that do not know one preserve
     it.
     """
     return field(default=b"", metadata={"later": name})
@@ -94,12 +94,12 @@ class Leg:
     # the address to which the INVITE was sent
     destination: bytes = _declare_string_field(layout.LEG_DESTINATION_INDEX)
     # its real address, if it differs from its Contact (NAT)
-    real_address: bytes = _declare_string_field(layout.LEG_NAT_ADDRESS_INDEX)
+    nat_address: bytes = _declare_string_field(layout.LEG_NAT_ADDRESS_INDEX)
     sdp: bytes = _declare_string_field(
         layout.LEG_SDP_INDEX
     )  # its latest SDP, stored only if it may be needed
-    # extension fields of later versions
-    unknown_extension_fields: NameValuePairs = field(default_factory=list)
+    # optional fields of later versions
+    unknown_optional_fields: NameValuePairs = field(default_factory=list)
 
     @property
     def is_confirmed(self) -> bool:
@@ -141,53 +141,53 @@ class DialogRecord:
     mangled_from_uri: bytes = _declare_string_field(layout.REWRITTEN_FROM_URI_INDEX)
     mangled_to_uri: bytes = _declare_string_field(layout.REWRITTEN_TO_URI_INDEX)
     # media relay state of the call (proxy/features/media)
-    media_relay_state: bytes = declare_extension_field(b"media")
+    media_relay_state: bytes = declare_optional_field(b"media")
     # JSON: RTP statistics per party, set when the call has ended
-    media_stats: bytes = declare_extension_field(b"heard")
+    media_stats: bytes = declare_optional_field(b"heard")
     variables: dict[bytes, bytes] = field(default_factory=dict)
     profiles: NameValuePairs = field(default_factory=list)
-    gateways_tried: bytes = declare_extension_field(
+    gateways_tried: bytes = declare_optional_field(
         b"gateways"
     )  # names of the gateways that were tried
     # the number as sent, unless the callee is a registered phone
-    outgoing_called_number: bytes = declare_extension_field(b"number")
+    outgoing_called_number: bytes = declare_optional_field(b"number")
     # the source of the rejection (rejection_sources.py)
-    rejected_by: bytes = declare_extension_field(b"refuser")
-    rejection_phrase: bytes = declare_extension_field(b"phrase")  # reason phrase of the rejection
+    rejected_by: bytes = declare_optional_field(b"refuser")
+    rejection_phrase: bytes = declare_optional_field(b"phrase")  # reason phrase of the rejection
     # the caller's user@domain, if From does not show it
-    caller_account: bytes = declare_extension_field(b"account")
+    caller_account: bytes = declare_optional_field(b"account")
     # user@domain of the user whose phone redirected the call
-    forwarded_by: bytes = declare_extension_field(b"forwarded_by")
+    forwarded_by: bytes = declare_optional_field(b"forwarded_by")
     # topology hiding state (see `TopologyHidingState`)
-    topology_hiding: bytes = declare_extension_field(b"hidden")
+    topology_hiding: bytes = declare_optional_field(b"hidden")
     # the Call-ID that callees see, if it was rewritten
-    callee_call_id: bytes = declare_extension_field(b"call_id")
+    callee_call_id: bytes = declare_optional_field(b"call_id")
     # session timers of both legs (see `SessionTimer`)
-    session_timer_state: bytes = declare_extension_field(b"timers")
-    last_reinvite: bytes = declare_extension_field(b"asked")  # the last re-INVITE, in B2BUA mode
-    transferred_by: bytes = declare_extension_field(
+    session_timer_state: bytes = declare_optional_field(b"timers")
+    last_reinvite: bytes = declare_optional_field(b"asked")  # the last re-INVITE, in B2BUA mode
+    transferred_by: bytes = declare_optional_field(
         b"transferred_by"
     )  # user@domain of the transferor
     # which party has left, and the call that is bridged in its place (see `Bridge`)
-    bridge_state: bytes = declare_extension_field(b"joined")
+    bridge_state: bytes = declare_optional_field(b"joined")
     # state of a transfer in progress (see `TransferState`)
-    transfer_state: bytes = declare_extension_field(b"plan")
-    parking_state: bytes = declare_extension_field(
+    transfer_state: bytes = declare_optional_field(b"plan")
+    parking_state: bytes = declare_optional_field(
         b"parked"
     )  # state of a parked call (see `ParkingState`)
     # AoR of the binding that answered, if it differs from To
-    answered_by_aor: bytes = declare_extension_field(b"answered_by")
-    attest: bytes = declare_extension_field(b"attest")  # STIR/SHAKEN attestation level
-    origid: bytes = declare_extension_field(b"origid")  # STIR/SHAKEN origination identifier
-    verstat: bytes = declare_extension_field(b"verstat")  # result of the STIR/SHAKEN verification
+    answered_by_aor: bytes = declare_optional_field(b"answered_by")
+    attest: bytes = declare_optional_field(b"attest")  # STIR/SHAKEN attestation level
+    origid: bytes = declare_optional_field(b"origid")  # STIR/SHAKEN origination identifier
+    verstat: bytes = declare_optional_field(b"verstat")  # result of the STIR/SHAKEN verification
     # identity and privacy headers of each party (dialog_tracking/identity.py)
-    identity_headers: bytes = declare_extension_field(b"identity")
+    identity_headers: bytes = declare_optional_field(b"identity")
     # the SDP origin last sent to each party (b2bua/sdp_origin.py)
-    sdp_origins: bytes = declare_extension_field(b"origins")
+    sdp_origins: bytes = declare_optional_field(b"origins")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
-    # extension fields of later versions
-    unknown_extension_fields: NameValuePairs = field(default_factory=list)
+    # optional fields of later versions
+    unknown_optional_fields: NameValuePairs = field(default_factory=list)
 
     @property
     def call_id(self) -> bytes:
@@ -254,7 +254,7 @@ class DialogRecordLayout:
         self.attribute_by_stored_key: dict[bytes, str] = {
             metadata["later"]: name for name, metadata in declarations if "later" in metadata
         }
-        self.string_count = string_count  # the last string holds the extension fields
+        self.string_count = string_count  # the last string holds the optional fields
 
     def decode_fields(self, header: bytes, read_string: Callable[[int], bytes]) -> dict[str, Any]:
         """Decode the fields of a dialog record or leg into a dict by attribute name. The callback
@@ -267,7 +267,7 @@ class DialogRecordLayout:
         for name, index in self.string_fields.items():
             values[name] = read_string(index)
         if rest := decode_pairs(read_string(self.string_count - 1)):
-            values["unknown_extension_fields"] = [
+            values["unknown_optional_fields"] = [
                 (key, value) for key, value in rest if key not in self.attribute_by_stored_key
             ]
             values |= {
@@ -290,7 +290,7 @@ class DialogRecordLayout:
             (key, getattr(record, name)) for key, name in self.attribute_by_stored_key.items()
         ]
         strings[-1] = encode_pairs(
-            [(key, value) for key, value in extensions if value] + record.unknown_extension_fields
+            [(key, value) for key, value in extensions if value] + record.unknown_optional_fields
         )
         return strings
 
@@ -303,15 +303,15 @@ _STRING_INDEX_BY_CALLER_FIELD: Final = {
     "route_set": layout.CALLER_ROUTES_INDEX,
     "socket": layout.CALLER_SOCKET_INDEX,
     "sdp": layout.CALLER_SDP_INDEX,
-    "real_address": layout.CALLER_NAT_ADDRESS_INDEX,
+    "nat_address": layout.CALLER_NAT_ADDRESS_INDEX,
 }
 
 
-def decode_dialog_record(key: bytes, payload: bytes) -> DialogRecord:
+def decode_dialog_record(key: bytes, encoded_dialog: bytes) -> DialogRecord:
     """Decode a stored dialog record; raise `CorruptRecord` if it is malformed."""
-    if not is_record_well_formed(payload):
-        raise CorruptRecord(f"corrupt dialog record of {len(payload)} bytes")
-    p = payload
+    if not is_record_well_formed(encoded_dialog):
+        raise CorruptRecord(f"corrupt dialog record of {len(encoded_dialog)} bytes")
+    p = encoded_dialog
     caller = Leg([*key.split(b"\0", 2), b""][1], state=p[layout.STATE_OFFSET])
     for name, index in _STRING_INDEX_BY_CALLER_FIELD.items():
         setattr(caller, name, read_dialog_string(p, index))
@@ -332,7 +332,7 @@ def _decode_leg(record: bytes, leg_offset: int) -> Leg:
     return Leg(
         **_LEG_LAYOUT.decode_fields(
             record[leg_offset : leg_offset + layout.LEG_HEADER_BYTES],
-            lambda index: read_leg_string(record, leg_offset, index),
+            lambda index: read_leg_field(record, leg_offset, index),
         )
     )
 

@@ -19,12 +19,12 @@ from proxy.dialog.clock_steps import (
 )
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.fields import (
-    copy_with_extension_field,
-    has_profile,
+    copy_with_optional_field,
+    is_in_dialog_profile,
     list_profile_keys,
-    mutable_copy_with_extension_field,
+    mutable_copy_with_optional_field,
     mutable_copy_with_profile,
-    read_extension_field_value,
+    read_optional_field_value,
 )
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
@@ -47,12 +47,12 @@ from proxy.dialog.layout import (
     WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.record import (
-    copy_with_dialog_string,
     find_leg_offset,
     format_dialog_id,
     read_dialog_id,
     read_dialog_string,
-    read_leg_string,
+    read_leg_field,
+    replace_dialog_field,
 )
 from proxy.dialog.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.replica_merge import is_dialog_tombstone
@@ -61,21 +61,21 @@ from proxy.dialog.states import (
     DialogEvent,
     DialogState,
     EndReason,
-    flatten_transitions,
+    transition_table_as_bytes,
 )
 from proxy.dialog.store import DialogStore, dialog_record_version
 from proxy.dialog.transitions import (
     CalleeResponse,
-    copy_updated_for_1xx,
-    copy_updated_for_2xx,
-    copy_updated_for_ack,
-    copy_updated_for_bye_response,
-    copy_updated_for_missed_2xx,
-    copy_with_remote_target,
+    apply_1xx_to_dialog,
+    apply_2xx_to_dialog,
+    apply_ack_to_dialog,
+    apply_bye_response_to_dialog,
     copy_with_rewritten_uris,
     is_bye_successful,
-    is_setup_timeout_recently_reset,
     mark_dialog_ended,
+    mark_leg_answered_without_2xx,
+    replace_remote_target,
+    was_call_setup_timer_restarted_recently,
 )
 from proxy.errors import ShmError, TableFull
 from proxy.limits.bounds import (
@@ -89,7 +89,7 @@ from proxy.limits.counters import (
     EXPIRED_DIALOGS,
     FAILED_DIALOGS,
 )
-from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
+from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name
 from proxy.shm.shared_cluster_state import PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
 from proxy.sip.message import Message
 
@@ -103,7 +103,7 @@ if not cython.compiled:
         put_u32,
     )
 
-_NEXT_STATE_BY_STATE_AND_EVENT = flatten_transitions()
+_NEXT_STATE_BY_STATE_AND_EVENT = transition_table_as_bytes()
 STATE_EARLY = int(DialogState.EARLY)
 STATE_DELETED = int(DialogState.DELETED)
 EVENT_ACK = int(DialogEvent.ACK)
@@ -114,7 +114,7 @@ END_REASON_FAILED = int(EndReason.FAILED)
 END_REASON_CANCELLED = int(EndReason.CANCELLED)
 EMPTY_BYTES = b""
 MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
-# special commit stamp: the record has not yet been replicated from another node
+# special CAS token: the record has not yet been replicated from another node
 NOT_YET_REPLICATED_SENTINEL = 0xFFFFFFFFFFFFFFFF
 _NOT_YET_REPLICATED_SENTINEL = NOT_YET_REPLICATED_SENTINEL  # C constant for compiled code
 TIMEOUT_END_REASONS = frozenset(
@@ -141,15 +141,15 @@ class Dialog:
     store: DialogStore
     key: bytes
     encoded_record: bytes
-    commit_stamp: int
+    cas_token: int
     did: bytes  # dialog ID, as carried in Record-Route
     callee_leg_offset: int  # offset of the callee leg's header in the record, or -1 if unknown
     from_caller: bool
     cancelled: bool  # a CANCEL was received for the INVITE
     bye_received_ms: int  # when the BYE being handled arrived; 0 if this node has not seen it
     commit_failed: bool  # the last change could not be committed
-    # extension fields to write with the next commit
-    staged_extension_fields: dict[bytes, bytes] | None
+    # optional fields to write with the next commit
+    staged_optional_fields: dict[bytes, bytes] | None
 
     # -- queries ------------------------------------------------------------------------------
 
@@ -177,15 +177,15 @@ class Dialog:
         """
         return decode_dialog_record(self.key, self.encoded_record)
 
-    def extension(self, name: bytes) -> bytes:
+    def get_optional_field(self, name: bytes) -> bytes:
         """Return the optional named field `name` of the dialog record, or empty bytes if it is
         absent.
         """
-        return read_extension_field_value(self.encoded_record, name)
+        return read_optional_field_value(self.encoded_record, name)
 
     def variable(self, name: bytes) -> bytes | None:
         """Return the value of a dialog variable, or None if it is not set."""
-        return find_pair_value(read_dialog_string(self.encoded_record, VARIABLES_INDEX), name)
+        return find_value_by_name(read_dialog_string(self.encoded_record, VARIABLES_INDEX), name)
 
     def profiles(self) -> list[tuple[bytes, bytes]]:
         """Return the (name, value) pairs of the profiles that the dialog belongs to."""
@@ -199,18 +199,18 @@ class Dialog:
         socket: bytes,
         destination: bytes,
         contact: bytes = EMPTY_BYTES,
-        real_address: bytes = EMPTY_BYTES,
+        nat_address: bytes = EMPTY_BYTES,
         flags: int = 0,
     ) -> None:
         """Record a provisional response (101 to 199) that is forwarded upstream.
 
         The INVITE was sent from `socket` to `destination`. `contact` is the callee's Contact if it
-        was rewritten, `real_address` is its real address if that differs from the Contact, and
+        was rewritten, `nat_address` is its real address if that differs from the Contact, and
         `flags` are the leg's flags.
         """
-        callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
+        callee = CalleeResponse(response, socket, destination, contact, nat_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            draft = copy_updated_for_1xx(self.encoded_record, self.store, self.did, callee)
+            draft = apply_1xx_to_dialog(self.encoded_record, self.store, self.did, callee)
             if draft is None or self._commit(draft):
                 return
 
@@ -220,23 +220,23 @@ class Dialog:
         socket: bytes,
         destination: bytes,
         contact: bytes = EMPTY_BYTES,
-        real_address: bytes = EMPTY_BYTES,
+        nat_address: bytes = EMPTY_BYTES,
         flags: int = 0,
     ) -> None:
         """Record in the dialog a 2xx to the INVITE, which is being forwarded to the caller. The
         other arguments describe the callee that answered, as for `on_provisional`.
         """
-        callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
+        callee = CalleeResponse(response, socket, destination, contact, nat_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
             was_ended = self.encoded_record[STATE_OFFSET] == STATE_DELETED
-            draft = copy_updated_for_2xx(
+            draft = apply_2xx_to_dialog(
                 self.encoded_record, self.store, self.did, callee, self.cancelled
             )
             if draft is None:
                 return
             if self._commit(draft):
                 if self.commit_failed:
-                    callee_routing = (response, socket, destination, contact, real_address, flags)
+                    callee_routing = (response, socket, destination, contact, nat_address, flags)
                     self.store.queue_commit_retry(partial(self.on_answer, *callee_routing))
                 elif self.encoded_record[STATE_OFFSET] == STATE_DELETED:
                     self._leave_all_profiles()
@@ -244,10 +244,10 @@ class Dialog:
                     self._rejoin_profiles()
                 return
 
-    def on_ack(self, to_success: bool = False) -> None:
+    def on_ack(self, is_for_2xx: bool = False) -> None:
         """Record the ACK for a 2xx, which confirms the dialog.
 
-        Pass `to_success` if the ACK is known to be for a 2xx. The leg is then marked as answered
+        Pass `is_for_2xx` if the ACK is known to be for a 2xx. The leg is then marked as answered
         even if this node has not seen that 2xx.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
@@ -255,23 +255,23 @@ class Dialog:
             if leg < 0:
                 return
             payload = self.encoded_record
-            has_missed_2xx = to_success and not get_u64(payload, leg + LEG_ANSWERED_MS_OFFSET)
+            has_missed_2xx = is_for_2xx and not get_u64(payload, leg + LEG_ANSWERED_MS_OFFSET)
             if has_missed_2xx and self._may_have_missed_2xx():
                 self.store.on_unmatched_ack_or_bye(self, EVENT_ACK, 0, 0)
                 self._reload()
                 return
             if has_missed_2xx and payload[leg + LEG_STATE_OFFSET] == STATE_EARLY:
-                payload = copy_updated_for_missed_2xx(
+                payload = mark_leg_answered_without_2xx(
                     payload, self.store, leg, self.store.wall_ms, False
                 )
-            draft = copy_updated_for_ack(payload, self.store, leg, has_missed_2xx, self.cancelled)
+            draft = apply_ack_to_dialog(payload, self.store, leg, has_missed_2xx, self.cancelled)
             if draft is None:
                 return
             if self._commit(draft):
                 if self.encoded_record[STATE_OFFSET] == STATE_DELETED:
                     self._leave_all_profiles()
                 if self.commit_failed:
-                    self.store.queue_commit_retry(partial(self.on_ack, to_success))
+                    self.store.queue_commit_retry(partial(self.on_ack, is_for_2xx))
                 return
 
     def on_bye_response(self, cseq: int, status: int) -> bool:
@@ -286,7 +286,7 @@ class Dialog:
                 self._reload()
                 return has_ended
             was_live = self.encoded_record[STATE_OFFSET] != STATE_DELETED
-            draft = copy_updated_for_bye_response(
+            draft = apply_bye_response_to_dialog(
                 self.encoded_record,
                 self.store,
                 self.callee_leg_offset,
@@ -322,13 +322,17 @@ class Dialog:
                 return
 
     def on_target_refresh(
-        self, contact: bytes, real_address: bytes, other_contact: bytes, other_real_address: bytes
+        self,
+        contact: bytes,
+        nat_address: bytes,
+        other_party_contact: bytes,
+        other_party_nat_address: bytes,
     ) -> None:
         """Store both parties' new Contacts after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
 
-        `contact` and `real_address` are the Contact URI and real (NAT) address of one party: the
-        caller if `self.from_caller` is True, and otherwise the callee. `other_contact` and
-        `other_real_address` belong to the other party.
+        `contact` and `nat_address` are the Contact URI and real (NAT) address of one party: the
+        caller if `self.from_caller` is True, and otherwise the callee. `other_party_contact` and
+        `other_party_nat_address` belong to the other party.
 
         Pass an empty Contact if this node has not seen it. That party's remote target then stays
         unchanged.
@@ -337,11 +341,11 @@ class Dialog:
             leg = self.callee_leg_offset
             if leg < 0:
                 return
-            payload = copy_with_remote_target(
-                self.encoded_record, leg, self.from_caller, contact, real_address
+            payload = replace_remote_target(
+                self.encoded_record, leg, self.from_caller, contact, nat_address
             )
-            payload = copy_with_remote_target(
-                payload, leg, not self.from_caller, other_contact, other_real_address
+            payload = replace_remote_target(
+                payload, leg, not self.from_caller, other_party_contact, other_party_nat_address
             )
             if payload is self.encoded_record or self._commit(bytearray(payload)):
                 return
@@ -370,7 +374,7 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
-            if p[STATE_OFFSET] > STATE_EARLY or is_setup_timeout_recently_reset(
+            if p[STATE_OFFSET] > STATE_EARLY or was_call_setup_timer_restarted_recently(
                 self.encoded_record, self.store
             ):
                 return
@@ -418,48 +422,49 @@ class Dialog:
                 return True
         return False
 
-    def edit_record(self, edit: Callable[[DialogRecord], bool]) -> bool:
-        """Apply an infrequent change by calling `edit` on the decoded record and committing it.
+    def modify_record(self, edit_function: Callable[[DialogRecord], bool]) -> bool:
+        """Apply an infrequent change by calling `edit_function` on the decoded record and
+        committing it.
 
-        If `edit` returns False, the record is left unchanged and False is returned.
+        If `edit_function` returns False, the record is left unchanged and False is returned.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             record = self.record()
-            if not edit(record):
+            if not edit_function(record):
                 return False
             if self._commit(bytearray(encode_dialog_record(record))):
                 return True
         return False
 
-    def update_extensions(self, fields: Callable[[bytes], dict[bytes, bytes]]) -> None:
-        """Change several extension fields, the optional named values in a dialog record, without
+    def update_optional_fields(self, fields: Callable[[bytes], dict[bytes, bytes]]) -> None:
+        """Change several optional fields of a dialog record without
         decoding the whole record.
 
-        This is cheaper than `edit_record`. The callback `fields` gets the current encoded record
-        and returns the new values by name.
+        This is cheaper than `modify_record`. The callback `fields` gets the current encoded
+        record and returns the new values by name.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            self.staged_extension_fields = fields(self.encoded_record) or None
-            if self.staged_extension_fields is None or self._commit(
+            self.staged_optional_fields = fields(self.encoded_record) or None
+            if self.staged_optional_fields is None or self._commit(
                 mutable_copy(self.encoded_record)
             ):
                 return
 
-    def set_extension(self, name: bytes, value: bytes) -> None:
+    def set_optional_field(self, name: bytes, value: bytes) -> None:
         """Store the optional named field `name` in the dialog record; an empty value removes it."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = self.encoded_record
-            draft = mutable_copy_with_extension_field(payload, len(payload), name, value)
+            draft = mutable_copy_with_optional_field(payload, len(payload), name, value)
             if draft is None or self._commit(draft):
                 return
 
-    def stage_extension_field(self, name: bytes, value: bytes) -> None:
+    def queue_optional_field_for_next_write(self, name: bytes, value: bytes) -> None:
         """Queue the optional named field `name`, to be stored with the next change of the dialog
         record.
         """
-        if self.staged_extension_fields is None:
-            self.staged_extension_fields = {}
-        self.staged_extension_fields[name] = value
+        if self.staged_optional_fields is None:
+            self.staged_optional_fields = {}
+        self.staged_optional_fields[name] = value
 
     def edit_encoded_record(self, edit: Callable[[bytes], bytes | bytearray | None]) -> bool:
         """Change the record without decoding it: `edit` gets its bytes and returns the new ones.
@@ -500,7 +505,7 @@ class Dialog:
             if len(blob) > MAX_ENCODED_DIALOG_VARIABLES_BYTES:
                 return False
             if self._commit(
-                bytearray(copy_with_dialog_string(self.encoded_record, VARIABLES_INDEX, blob))
+                bytearray(replace_dialog_field(self.encoded_record, VARIABLES_INDEX, blob))
             ):
                 return value == self.variable(name)
         return False
@@ -513,7 +518,7 @@ class Dialog:
         """
         store = self.store
         key = store.profiles.make_table_key(name, value)
-        if has_profile(self.encoded_record, name, value):
+        if is_in_dialog_profile(self.encoded_record, name, value):
             return True
         is_full = self.encoded_record[PROFILE_COUNT_OFFSET] >= MAX_PROFILES_PER_DIALOG
         if is_full or not self._add_profile_member(key, limit):
@@ -526,14 +531,14 @@ class Dialog:
             ):
                 break
             is_final = self._commit(mutable_copy_with_profile(payload, name, value))
-            is_member = has_profile(self.encoded_record, name, value)
+            is_member = is_in_dialog_profile(self.encoded_record, name, value)
             if is_final and is_member:
                 return True
             # the commit has failed for good, or another process has added the membership
             if is_final or is_member:
                 break
         self._remove_profile_member(key)
-        return has_profile(self.encoded_record, name, value)
+        return is_in_dialog_profile(self.encoded_record, name, value)
 
     def leave_profile(self, name: bytes, value: bytes) -> bool:
         """Remove the dialog from a profile; return False if it was not a member."""
@@ -544,9 +549,7 @@ class Dialog:
                 return False
             memberships.remove((name, value))
             draft = bytearray(
-                copy_with_dialog_string(
-                    self.encoded_record, PROFILES_INDEX, encode_pairs(memberships)
-                )
+                replace_dialog_field(self.encoded_record, PROFILES_INDEX, encode_pairs(memberships))
             )
             draft[PROFILE_COUNT_OFFSET] = len(memberships)
             if self._commit(draft):
@@ -556,8 +559,9 @@ class Dialog:
 
     # -- internals ----------------------------------------------------------------------------
 
-    def _commit(self, draft: bytearray) -> bool:
-        """Write the changed dialog record `draft`; return False if the change must be retried.
+    def _commit(self, mutable_record: bytearray) -> bool:
+        """Write the changed dialog record `mutable_record`; return False if the change must be
+        retried.
 
         False means that another process wrote first, and the record has been reloaded. True means
         that no retry is needed now: the write succeeded, the record no longer exists, or the write
@@ -565,31 +569,38 @@ class Dialog:
         """
         store = self.store
         self.commit_failed = False
-        if self.commit_stamp == _NOT_YET_REPLICATED_SENTINEL:
+        if self.cas_token == _NOT_YET_REPLICATED_SENTINEL:
             return True
         if self.encoded_record[STATE_OFFSET] == STATE_DELETED and is_dialog_tombstone(
             self.encoded_record
         ):
-            return True  # peers reject a tombstone that has extension fields
-        if self.staged_extension_fields is not None:
-            for name, value in self.staged_extension_fields.items():
-                changed = mutable_copy_with_extension_field(draft, len(draft), name, value)  # type: ignore[arg-type]
-                draft = draft if changed is None else changed
+            return True  # peers reject a tombstone that has optional fields
+        if self.staged_optional_fields is not None:
+            for name, value in self.staged_optional_fields.items():
+                changed = mutable_copy_with_optional_field(
+                    mutable_record,  # type: ignore[arg-type]
+                    len(mutable_record),
+                    name,
+                    value,
+                )
+                mutable_record = mutable_record if changed is None else changed
         if store.clock_step_ms():
-            draft = self._with_system_clock_adjustment(draft)
-        payload = store.encode_with_new_version(draft, dialog_record_version(self.encoded_record))
-        commit_stamp = store.commit_record(self.key, self.commit_stamp, payload)
-        if commit_stamp > WRITE_FAILED_SENTINEL:
+            mutable_record = self._with_system_clock_adjustment(mutable_record)
+        payload = store.encode_with_new_version(
+            mutable_record, dialog_record_version(self.encoded_record)
+        )
+        cas_token = store.commit_record(self.key, self.cas_token, payload)
+        if cas_token > WRITE_FAILED_SENTINEL:
             if (
                 store.on_dialog_state_change is not None
                 and payload[STATE_OFFSET] != self.encoded_record[STATE_OFFSET]
             ):
                 store.on_dialog_state_change(self.key, self.encoded_record[STATE_OFFSET], payload)
             self.encoded_record = payload
-            self.commit_stamp = commit_stamp
-            self.staged_extension_fields = None
+            self.cas_token = cas_token
+            self.staged_optional_fields = None
             return True
-        if commit_stamp:
+        if cas_token:
             self.commit_failed = True
             return True
         return not self._reload()
@@ -598,18 +609,18 @@ class Dialog:
         """Read the dialog record from shared memory again. Return False, and keep the old copy, if
         the call or its callee leg no longer exists.
         """
-        payload, commit_stamp = self.store.read_record(self.key)
+        payload, cas_token = self.store.read_record(self.key)
         if payload is None or format_dialog_id(payload) != self.did:
             return False
         # the leg may have moved, or be gone if the record is a tombstone
         if self.callee_leg_offset >= 0:
-            tag = read_leg_string(self.encoded_record, self.callee_leg_offset, LEG_TAG_INDEX)
+            tag = read_leg_field(self.encoded_record, self.callee_leg_offset, LEG_TAG_INDEX)
             leg = find_leg_offset(payload, tag)
             if leg < 0:
                 return False
             self.callee_leg_offset = leg
         self.encoded_record = payload
-        self.commit_stamp = commit_stamp
+        self.cas_token = cas_token
         return True
 
     def _may_have_missed_2xx(self) -> bool:
@@ -617,7 +628,7 @@ class Dialog:
         leg = self.callee_leg_offset
         if leg < 0 or get_u64(self.encoded_record, leg + LEG_ANSWERED_MS_OFFSET):
             return False
-        return self.store.rules.replicated or self.commit_stamp == _NOT_YET_REPLICATED_SENTINEL
+        return self.store.rules.replicated or self.cas_token == _NOT_YET_REPLICATED_SENTINEL
 
     def _inferred_end_flags(self, reason: int) -> int:
         """Return the record flags that mark a call's end as inferred from a timeout.
@@ -626,7 +637,7 @@ class Dialog:
         response.
         """
         if reason == END_REASON_FAILED:
-            rejected_by = (self.staged_extension_fields or {}).get(b"refuser", EMPTY_BYTES)
+            rejected_by = (self.staged_optional_fields or {}).get(b"refuser", EMPTY_BYTES)
             ringing_ms = self.store.wall_ms - get_u64(self.encoded_record, CREATED_MS_OFFSET)
             if (
                 not rejected_by
@@ -642,29 +653,31 @@ class Dialog:
             else FLAG_END_INFERRED_FROM_TIMEOUT
         )
 
-    def _with_system_clock_adjustment(self, draft: bytearray) -> bytearray:
-        """Return the changed dialog record `draft` with the data that keeps its call duration
-        correct if the system clock is adjusted.
+    def _with_system_clock_adjustment(self, mutable_record: bytearray) -> bytearray:
+        """Return the changed dialog record `mutable_record` with the data that keeps its call
+        duration correct if the system clock is adjusted.
 
-        If `draft` has a new answer time or end time, the total of all clock adjustments so far is
-        stored beside that time (see clock_steps.py). A total that `draft` has already changed is
-        kept.
+        If `mutable_record` has a new answer time or end time, the total of all clock adjustments so
+        far is stored beside that time (see clock_steps.py). A total that `mutable_record` has
+        already changed is kept.
         """
         old_record = self.encoded_record
         for offset in (ANSWERED_MS_OFFSET, ENDED_MS_OFFSET):
-            if get_u64(draft, offset) != get_u64(old_record, offset):
-                payload = immutable_copy(draft)
+            if get_u64(mutable_record, offset) != get_u64(old_record, offset):
+                payload = immutable_copy(mutable_record)
                 field_name = (
                     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
                     if offset == ENDED_MS_OFFSET
                     else CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
                 )
-                if read_extension_field_value(payload, field_name) == read_extension_field_value(
+                if read_optional_field_value(payload, field_name) == read_optional_field_value(
                     old_record, field_name
                 ):
                     step = encode_clock_step(self.store.clock_step_ms())
-                    draft = mutable_copy(copy_with_extension_field(payload, field_name, step))
-        return draft
+                    mutable_record = mutable_copy(
+                        copy_with_optional_field(payload, field_name, step)
+                    )
+        return mutable_record
 
     def _count_ended_dialog(self, event: int, state: int) -> None:
         if event == EVENT_LIFETIME_EXPIRED:
@@ -708,23 +721,23 @@ class Dialog:
             self._add_profile_member(key, 0)
 
 
-def make_dialog(store: DialogStore, key: bytes, payload: bytes, commit_stamp: int) -> Dialog:
-    """Create the `Dialog` object for the encoded record `payload`, which was read from the dialog
-    table under `key`. `commit_stamp` is the change marker from that read, with which a later write
-    detects concurrent changes.
+def make_dialog(store: DialogStore, key: bytes, encoded_dialog: bytes, cas_token: int) -> Dialog:
+    """Create the `Dialog` object for the encoded record `encoded_dialog`, which was read from the
+    dialog table under `key`. `cas_token` is the change marker from that read, with which a later
+    write detects concurrent changes.
     """
     dialog = Dialog.__new__(Dialog)
     dialog.store = store
     dialog.key = key
-    dialog.encoded_record = payload
-    dialog.commit_stamp = commit_stamp
-    dialog.did = format_dialog_id(payload)
+    dialog.encoded_record = encoded_dialog
+    dialog.cas_token = cas_token
+    dialog.did = format_dialog_id(encoded_dialog)
     dialog.callee_leg_offset = -1
     dialog.from_caller = True
     dialog.cancelled = False
     dialog.bye_received_ms = 0
     dialog.commit_failed = False
-    dialog.staged_extension_fields = None
+    dialog.staged_optional_fields = None
     return dialog
 
 

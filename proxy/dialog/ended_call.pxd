@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.dialog.fields cimport read_extension_field_value
+from proxy.dialog.fields cimport read_optional_field_value
 from proxy.dialog.record cimport read_dialog_string
 from proxy.shm.history_codec cimport encode_event
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
@@ -16,13 +16,13 @@ cdef Py_ssize_t _MAX_EVENT_TEXT_BYTES, _MAX_CLOCK_STEP_MS
 @cython.locals(p="const unsigned char *", key_bytes="const unsigned char *", is_answered=bint,
                is_anonymous="unsigned int", account=bytes, texts=tuple, connected_ms="long long",
                duration_ms="long long", code="unsigned int")
-cpdef bytes encode_call_event(bytes key, bytes payload, unsigned int node)
+cpdef bytes encode_call_event(bytes key, bytes encoded_dialog, unsigned int node)
 @cython.locals(step=bytes, wall_ms=Py_ssize_t, step_ms=Py_ssize_t)
-cpdef Py_ssize_t read_steady_time_ms(
-    bytes payload, int offset, bytes clock_step_field
+cpdef Py_ssize_t read_time_without_clock_jumps_ms(
+    bytes encoded_dialog, int offset, bytes clock_jump_field
 ) except? -1
 @cython.locals(account=bytes)
-cpdef bytes read_caller_account(bytes payload)
+cpdef bytes read_caller_account(bytes encoded_dialog)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t)
 cpdef bytes user_at_host(bytes uri)
 cdef Py_ssize_t _index_of(

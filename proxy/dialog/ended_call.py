@@ -10,7 +10,7 @@ from proxy.dialog.clock_steps import (
     decode_clock_step,
 )
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.fields import read_extension_field_value
+from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
@@ -33,7 +33,7 @@ if not cython.compiled:
 _HISTORY_EVENT_KIND_CALL = int(EventKind.CALL)
 _MAX_EVENT_TEXT_BYTES = MAX_BYTES_PER_TEXT_FIELD
 STATUS_OK = 200
-# extension field of a failed call: the Reason and Warning headers of the response
+# optional field of a failed call: the Reason and Warning headers of the response
 FAILURE_DETAILS_FIELD = b"details"
 EMPTY_BYTES = b""
 COLON = ord(":")
@@ -42,30 +42,36 @@ _QUESTION_MARK = ord("?")
 _MAX_CLOCK_STEP_MS = 0xFFFF_FFFF_FFFF  # a peer may send any value
 
 
-def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
+def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
     """Return the serialized call history event for an ended call's dialog record. An anonymous
     caller is listed under its authenticated account.
     """
-    p, key_bytes = payload, key
+    p, key_bytes = encoded_dialog, key
     is_answered = get_u64(p, ANSWERED_MS_OFFSET) > 0
     is_anonymous = get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS
-    account = read_extension_field_value(payload, b"account")
+    account = read_optional_field_value(encoded_dialog, b"account")
     texts = (
-        account if is_anonymous else user_at_host(read_dialog_string(payload, FROM_URI_INDEX)),
-        user_at_host(read_dialog_string(payload, TO_URI_INDEX)),
-        read_dialog_string(payload, SOURCE_ADDRESS_INDEX),
+        account
+        if is_anonymous
+        else user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX)),
+        user_at_host(read_dialog_string(encoded_dialog, TO_URI_INDEX)),
+        read_dialog_string(encoded_dialog, SOURCE_ADDRESS_INDEX),
         key_bytes[: _index_of(key_bytes, 0, len(key), 0)],
-        EMPTY_BYTES if is_answered else read_extension_field_value(payload, b"refuser"),
-        EMPTY_BYTES if is_answered else read_extension_field_value(payload, b"phrase"),
-        read_extension_field_value(payload, b"gateways"),
-        read_extension_field_value(payload, b"number"),
+        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"refuser"),
+        EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"phrase"),
+        read_optional_field_value(encoded_dialog, b"gateways"),
+        read_optional_field_value(encoded_dialog, b"number"),
         EMPTY_BYTES if is_anonymous else account,
-        read_extension_field_value(payload, b"transferred_by"),
-        EMPTY_BYTES if is_answered else read_extension_field_value(payload, FAILURE_DETAILS_FIELD),
+        read_optional_field_value(encoded_dialog, b"transferred_by"),
+        EMPTY_BYTES
+        if is_answered
+        else read_optional_field_value(encoded_dialog, FAILURE_DETAILS_FIELD),
     )
-    connected_ms = read_steady_time_ms(
-        payload, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-    ) - read_steady_time_ms(payload, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
+    connected_ms = read_time_without_clock_jumps_ms(
+        encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
+    ) - read_time_without_clock_jumps_ms(
+        encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+    )
     duration_ms = connected_ms if is_answered and connected_ms > 0 else 0
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
     return encode_event(
@@ -80,32 +86,37 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
     )
 
 
-def call_history_event(record: DialogRecord) -> HistoryEvent:
+def build_call_history_entry(record: DialogRecord) -> HistoryEvent:
     """Return the entry for the call history that describes the call in the dialog record
     `record`.
     """
     return HistoryEvent.decode(encode_call_event(record.key, encode_dialog_record(record), 0))
 
 
-def read_steady_time_ms(payload: bytes, offset: int, clock_step_field: bytes) -> int:
+def read_time_without_clock_jumps_ms(
+    encoded_dialog: bytes, offset: int, clock_jump_field: bytes
+) -> int:
     """Read the wall clock time in ms at `offset` of a dialog record, and subtract how far the
     system clock had been adjusted by then. The difference of two such times is a true duration.
 
-    `clock_step_field` is the extension field that stores the adjustment (clock_steps.py).
+    `clock_jump_field` is the optional field that stores the adjustment (clock_steps.py).
     """
-    step, wall_ms = read_extension_field_value(payload, clock_step_field), get_u64(payload, offset)
+    step, wall_ms = (
+        read_optional_field_value(encoded_dialog, clock_jump_field),
+        get_u64(encoded_dialog, offset),
+    )
     if len(step) < 8:
         return wall_ms
     step_ms = get_u64(step, 0) if cython.compiled else decode_clock_step(step)  # signed in C
     return wall_ms - step_ms if -_MAX_CLOCK_STEP_MS < step_ms < _MAX_CLOCK_STEP_MS else wall_ms
 
 
-def read_caller_account(payload: bytes) -> bytes:
+def read_caller_account(encoded_dialog: bytes) -> bytes:
     """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
-    account = read_extension_field_value(payload, b"account")
-    if account or not get_u32(payload, FLAGS_OFFSET) & FLAG_CALLER_AUTHENTICATED:
+    account = read_optional_field_value(encoded_dialog, b"account")
+    if account or not get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CALLER_AUTHENTICATED:
         return account
-    return user_at_host(read_dialog_string(payload, FROM_URI_INDEX))
+    return user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX))
 
 
 def caller_account(record: DialogRecord) -> bytes:

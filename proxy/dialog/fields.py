@@ -1,7 +1,7 @@
-"""Access to two lists in an encoded dialog record: its extension fields and its dialog profiles.
+"""Access to two lists in an encoded dialog record: its optional fields and its dialog profiles.
 
-Extension fields are optional values that are stored by name; `declare_extension_field` in
-decoded.py declares them. A missing extension field reads as empty. For fields with a fixed
+Optional fields are values that are stored by name; `declare_optional_field` in
+decoded.py declares them. A missing optional field reads as empty. For fields with a fixed
 position, use record.py and the offsets in layout.py.
 """
 
@@ -10,10 +10,10 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    EXTENSION_FIELDS_INDEX,
     LEG_COUNT_OFFSET,
     LEG_HEADER_BYTES,
     LEG_STRINGS_OFFSET,
+    OPTIONAL_FIELDS_INDEX,
     PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
     RECORD_HEADER_BYTES,
@@ -40,11 +40,11 @@ _MAX_FIELD_NAME_BYTES = 0xFF
 _MAX_NAME_VALUE_LIST_BYTES = 0xFFFF
 
 
-def read_extension_field_value(payload: bytes, name: bytes) -> bytes:
+def read_optional_field_value(encoded_dialog: bytes, name: bytes) -> bytes:
     """Return the optional named field `name` of an encoded dialog record, or empty bytes."""
-    p = payload
-    start = _dialog_string_offset(p, EXTENSION_FIELDS_INDEX)
-    end = _extension_list_end(p, len(payload), start)
+    p = encoded_dialog
+    start = _dialog_string_offset(p, OPTIONAL_FIELDS_INDEX)
+    end = _extension_list_end(p, len(encoded_dialog), start)
     offset = find_name_value_pair(p, start, end, name)
     if offset == end:
         return EMPTY_BYTES
@@ -52,40 +52,41 @@ def read_extension_field_value(payload: bytes, name: bytes) -> bytes:
     return p[offset : offset + get_u16(p, offset - 2)]
 
 
-def copy_with_extension_field(payload: bytes, name: bytes, value: bytes) -> bytes:
-    """Return a record with one extension field set; an empty value removes the field.
+def copy_with_optional_field(encoded_dialog: bytes, name: bytes, value: bytes) -> bytes:
+    """Return a record with one optional field set; an empty value removes the field.
 
-    Return `payload` itself if the field already has this value.
+    Return `encoded_dialog` itself if the field already has this value.
     """
-    draft = mutable_copy_with_extension_field(payload, len(payload), name, value)
-    return payload if draft is None else immutable_copy(draft)
+    draft = mutable_copy_with_optional_field(encoded_dialog, len(encoded_dialog), name, value)
+    return encoded_dialog if draft is None else immutable_copy(draft)
 
 
-def mutable_copy_with_extension_field(
-    record: bytes, size: int, name: bytes, value: bytes
+def mutable_copy_with_optional_field(
+    record: bytes, record_size: int, name: bytes, value: bytes
 ) -> bytearray | None:
-    """Return a mutable copy of the record `record` of `size` bytes with one extension field set.
+    """Return a mutable copy of the record `record` of `record_size` bytes with one optional field
+    set.
 
     `record` may also be a bytearray. An empty value removes the field. Return None if the field
     already has this value.
     """
-    start = _dialog_string_offset(record, EXTENSION_FIELDS_INDEX)
-    end = _extension_list_end(record, size, start)
+    start = _dialog_string_offset(record, OPTIONAL_FIELDS_INDEX)
+    end = _extension_list_end(record, record_size, start)
     offset = find_name_value_pair(record, start, end, name)
     old_end = offset if offset == end else _name_value_pair_end(record, offset, end)
     old_value_at = offset if offset == end else offset + record[offset] + _NAME_VALUE_HEADER_BYTES
     if slice_equals(record, old_value_at, old_end, value):
         return None
     return _splice_name_value_pair(
-        record, size, EXTENSION_FIELDS_INDEX, offset, old_end, name, value if value else None
+        record, record_size, OPTIONAL_FIELDS_INDEX, offset, old_end, name, value if value else None
     )
 
 
-def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
+def is_in_dialog_profile(encoded_dialog: bytes, name: bytes, value: bytes) -> bool:
     """Return True if the call in an encoded dialog record belongs to the dialog profile `name` with
     the value `value`.
     """
-    p = payload
+    p = encoded_dialog
     offset = _dialog_string_offset(p, PROFILES_INDEX)
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
     offset = find_name_value_pair(p, offset, end, name)
@@ -97,21 +98,23 @@ def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
     return False
 
 
-def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> bytearray:
+def mutable_copy_with_profile(encoded_dialog: bytes, name: bytes, value: bytes) -> bytearray:
     """Return a writable copy of an encoded dialog record that also lists the dialog profile `name`
     with the value `value`.
     """
-    end = _dialog_string_offset(payload, PROFILES_INDEX + 1)
-    draft = _splice_name_value_pair(payload, len(payload), PROFILES_INDEX, end, end, name, value)
+    end = _dialog_string_offset(encoded_dialog, PROFILES_INDEX + 1)
+    draft = _splice_name_value_pair(
+        encoded_dialog, len(encoded_dialog), PROFILES_INDEX, end, end, name, value
+    )
     draft[PROFILE_COUNT_OFFSET] += 1
     return draft
 
 
-def list_profile_keys(payload: bytes) -> list[bytes]:
+def list_profile_keys(encoded_dialog: bytes) -> list[bytes]:
     """Return the keys in the profile table of all dialog profiles that a call belongs to. Each key
     consists of the profile's name, a zero byte and the value.
     """
-    p = payload
+    p = encoded_dialog
     offset = _dialog_string_offset(p, PROFILES_INDEX)
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
     keys = []
@@ -119,8 +122,8 @@ def list_profile_keys(payload: bytes) -> list[bytes]:
         next_offset = _name_value_pair_end(p, offset, end)
         value_at = offset + p[offset] + _NAME_VALUE_HEADER_BYTES
         key = zeroed_buffer(p[offset] + 1 + next_offset - value_at)
-        put_bytes(key, 0, payload, offset + 1, p[offset])
-        put_bytes(key, p[offset] + 1, payload, value_at, next_offset - value_at)
+        put_bytes(key, 0, encoded_dialog, offset + 1, p[offset])
+        put_bytes(key, p[offset] + 1, encoded_dialog, value_at, next_offset - value_at)
         keys.append(immutable_copy(key))
         offset = next_offset
     return keys
@@ -204,9 +207,9 @@ def _name_value_pair_end(record: bytes, offset: int, end: int) -> int:
 
 
 def _extension_list_end(record: bytes, size: int, start: int) -> int:
-    """Return the offset at which a dialog record's optional named fields (extension fields) end.
+    """Return the offset at which a dialog record's optional named fields end.
     They begin at `start`, and the record has `size` bytes.
     """
-    end = start + get_u16(record, STRING_LENGTHS_OFFSET + 2 * EXTENSION_FIELDS_INDEX)
+    end = start + get_u16(record, STRING_LENGTHS_OFFSET + 2 * OPTIONAL_FIELDS_INDEX)
     # a tombstone from version 0.1.0 has the length field but no data
     return end if end <= size else start

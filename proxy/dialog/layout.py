@@ -15,7 +15,7 @@ times in ms or s, and 0 means "not yet".
     80  u16 end reason      82  u16 end code        84  u16 owner node    86  u16 zero
     88  u16 lengths of: From URI, To URI, caller's Contact, route set and socket,
         sharing tag, variables, profiles, source address, caller's SDP, caller's real
-        address (NAT), rewritten From URI, rewritten To URI, extension fields
+        address (NAT), rewritten From URI, rewritten To URI, optional fields
     116 u32 hash of the INVITE's branch, the same on every node; it distinguishes
         INVITEs with the same Call-ID and tag
     120 80 bytes per callee leg:
@@ -25,7 +25,7 @@ times in ms or s, and 0 means "not yet".
         24  u64 answered ms                              32  u64 ended ms
         40  u32 offset of the leg's strings, counted from the end of the last leg
         44  u16 lengths of: tag, Contact, route set, socket, destination address, SDP,
-            real address (NAT), extension fields
+            real address (NAT), optional fields
         60  u32 the caller's last CSeq at our last own request to the callee
         64  u32 shift applied to CSeqs up to that one (see `allocate_cseq`)
         68  u32 the callee's last CSeq at our last own request to the caller
@@ -36,8 +36,8 @@ times in ms or s, and 0 means "not yet".
 A route set holds the comma-separated Route values from this server to that party, in sending order,
 without our own. A socket is the configured host and port of our listener.
 
-Variables, profiles and extension fields are lists of: u8 length, name, u16 length, value. Extension
-fields (`declare_extension_field`) did not exist in version 0.1.0. That version preserves them when
+Variables, profiles and optional fields are lists of: u8 length, name, u16 length, value. Optional
+fields (`declare_optional_field`) did not exist in version 0.1.0. That version preserves them when
 it copies a record, drops them when it re-encodes one, and leaves their length without the data in a
 tombstone.
 """
@@ -87,7 +87,7 @@ CALLER_SDP_INDEX: Final = 9
 CALLER_NAT_ADDRESS_INDEX: Final = 10
 REWRITTEN_FROM_URI_INDEX: Final = 11
 REWRITTEN_TO_URI_INDEX: Final = 12
-EXTENSION_FIELDS_INDEX: Final = 13
+OPTIONAL_FIELDS_INDEX: Final = 13
 STRING_FIELD_COUNT: Final = 14
 
 LEG_STATE_OFFSET: Final = 0
@@ -114,7 +114,7 @@ LEG_SOCKET_INDEX: Final = 3
 LEG_DESTINATION_INDEX: Final = 4
 LEG_SDP_INDEX: Final = 5
 LEG_NAT_ADDRESS_INDEX: Final = 6
-LEG_EXTENSION_FIELDS_INDEX: Final = 7
+LEG_OPTIONAL_FIELDS_INDEX: Final = 7
 LEG_STRING_FIELD_COUNT: Final = 8
 
 # Dialog flags. The first six are OpenSIPS' create_dialog flags B, P, p, R, r and E.
@@ -155,7 +155,7 @@ FLAG_END_INFERRED_FROM_TIMEOUT: Final = 1 << 24
 FLAG_TIMED_OUT_WHILE_NODE_ISOLATED: Final = 1 << 25
 # the INVITE had failed, and its retransmission was routed again
 FLAG_INVITE_REROUTED: Final = 1 << 26
-# the record is not a call but a message of an unknown call (observations.py)
+# the record is not a call but a message of an unknown call (deferred_messages.py)
 FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL: Final = 1 << 27
 ENDED_ONLY_BY_TIMEOUT_FLAGS: Final = (
     FLAG_END_INFERRED_FROM_TIMEOUT | FLAG_TIMED_OUT_WHILE_NODE_ISOLATED
@@ -180,4 +180,4 @@ ACTIVE_DIALOG_COUNT_INCREMENT: Final = 1 << 16
 
 NO_DEADLINE: Final = 0xFFFF_FFFF  # as a deadline: no check is needed
 
-WRITE_FAILED_SENTINEL: Final = 1  # special commit stamp: the write to the table failed
+WRITE_FAILED_SENTINEL: Final = 1  # special CAS token: the write to the table failed

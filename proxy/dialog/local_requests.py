@@ -10,7 +10,7 @@ from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     build_topology_hiding_contact,
-    hiding_state_of_leg,
+    topology_hiding_state_of_leg,
 )
 from proxy.errors import BadMessage
 from proxy.sip.headers import parse_name_addr, split_commas
@@ -22,7 +22,7 @@ HEADER_LINES_PATTERN = re.compile(rb"(?:[A-Za-z0-9.!%*_+`'~-]+:[^\r\n\0]*\r\n)+"
 
 
 @dataclass(frozen=True, slots=True)
-class DialogRouting:
+class InDialogDestination:
     """Routing of an in-dialog request to one party: Request-URI, Route, next hop and socket."""
 
     request_uri: bytes
@@ -43,7 +43,7 @@ class HeadersAndBody:
 _EMPTY_REQUEST_CONTENT = HeadersAndBody()
 
 
-def routing_to_party(party: Leg) -> DialogRouting:
+def in_dialog_destination_of(party: Leg) -> InDialogDestination:
     """Return the Request-URI, Route, next hop and socket for an in-dialog request to `party`.
 
     If the party is behind NAT and has no route set, the next hop is its real address instead of the
@@ -53,13 +53,13 @@ def routing_to_party(party: Leg) -> DialogRouting:
         raise BadMessage("the remote target of the dialog is not known")
     routes = tuple(split_commas(party.route_set)) if party.route_set else ()
     if not routes:
-        next_hop = b"sip:" + party.real_address if party.real_address else party.contact
-        return DialogRouting(party.contact, (), next_hop, party.socket)
+        next_hop = b"sip:" + party.nat_address if party.nat_address else party.contact
+        return InDialogDestination(party.contact, (), next_hop, party.socket)
     first_uri = parse_name_addr(routes[0]).uri
     if parse_uri(first_uri).lr:
-        return DialogRouting(party.contact, routes, first_uri, party.socket)
+        return InDialogDestination(party.contact, routes, first_uri, party.socket)
     # A strict router goes into the Request-URI, and the remote target last into Route.
-    return DialogRouting(
+    return InDialogDestination(
         first_uri, (*routes[1:], b"<" + party.contact + b">"), first_uri, party.socket
     )
 
@@ -70,7 +70,7 @@ def build_in_dialog_request(
     to_caller: bool,
     method: str,
     cseq: int,
-    routing: DialogRouting,
+    routing: InDialogDestination,
     via: bytes,
     content: HeadersAndBody = _EMPTY_REQUEST_CONTENT,
 ) -> bytes:
@@ -115,7 +115,7 @@ def _contact_line(record: DialogRecord, callee: Leg, to_caller: bool, method: st
     3261 §12.2.1.1).
     """
     contact = callee.contact if to_caller else record.caller.contact
-    hiding_state = hiding_state_of_leg(record, callee) if record.topology_hiding else None
+    hiding_state = topology_hiding_state_of_leg(record, callee) if record.topology_hiding else None
     if hiding_state is not None:
         direction = DIRECTION_TO_CALLEE if to_caller else DIRECTION_TO_CALLER
         return b"Contact: %b\r\n" % build_topology_hiding_contact(hiding_state, direction, contact)

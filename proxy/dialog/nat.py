@@ -19,7 +19,7 @@ from proxy.sip.uri import parse_uri, uri_has_host
 _PRIVATE_IPV6_PREFIXES = (b"fc", b"fd", b"fe8", b"fe9", b"fea", b"feb")
 
 
-def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: Address) -> bytes:
+def nat_address_for_contact(contact: bytes, known_private_uri: bytes, source: Address) -> bytes:
     """Return the address to use instead of `contact`, or empty bytes if `contact` is usable.
 
     The source address `source` is used in three cases:
@@ -31,15 +31,15 @@ def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: A
     Without a connection, a sips: Contact is always used as it is, over TLS.
     """
     if source.flow or not contact or not known_private_uri:
-        return _choose_real_address(contact, b"", 0, source)
+        return _choose_nat_address(contact, b"", 0, source)
     try:
         private_uri = parse_uri(known_private_uri)
     except BadMessage:
         return b""
-    return _choose_real_address(contact, private_uri.host, private_uri.port or SIP_PORT, source)
+    return _choose_nat_address(contact, private_uri.host, private_uri.port or SIP_PORT, source)
 
 
-def _choose_real_address(
+def _choose_nat_address(
     contact: bytes, private_host: bytes, private_port: int, source: Address
 ) -> bytes:
     """Return the source address if a party is behind NAT, or b"" if its `contact` is reachable.
@@ -64,7 +64,7 @@ def _choose_real_address(
     return source.hostport_with_uri_params if is_behind_nat else b""
 
 
-def caller_real_address(request: Message, source: Address) -> bytes:
+def caller_nat_address(request: Message, source: Address) -> bytes:
     """Return the address at which a caller behind NAT is reached instead of its Contact.
 
     The result is empty if the Contact is usable or the request came through another proxy.
@@ -75,10 +75,10 @@ def caller_real_address(request: Message, source: Address) -> bytes:
     port = request.sent_by_port() or SIP_PORT
     if not source.flow and port == source.port and uri_has_host(value, source.host):
         return b""
-    return sender_real_address(contact_uri(value), request, source)
+    return sender_nat_address(contact_uri(value), request, source)
 
 
-def sender_real_address(contact: bytes, request: Message, source: Address) -> bytes:
+def sender_nat_address(contact: bytes, request: Message, source: Address) -> bytes:
     """Return the source address of a request whose Via shows that its sender is behind NAT.
 
     Return empty bytes if `contact` is usable or the request came through another proxy.
@@ -88,7 +88,7 @@ def sender_real_address(contact: bytes, request: Message, source: Address) -> by
     port = request.sent_by_port() or SIP_PORT
     host = request.sent_by_host()
     is_via_wrong = host != source.host or (request.wants_rport() and port != source.port)
-    return _choose_real_address(contact, host if is_via_wrong else b"", port, source)
+    return _choose_nat_address(contact, host if is_via_wrong else b"", port, source)
 
 
 def is_private_address(host: bytes) -> bool:

@@ -70,10 +70,10 @@ def parse_opensips_list(blob: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Parse a list in the format that OpenSIPS uses in the `vars` and `profiles` columns of its
     `dialog` table. Return (name, value) pairs, without a truncated last entry.
     """
-    return ((name, value) for name, _, value in parse_opensips_typed_list(blob))
+    return ((name, value) for name, _, value in parse_opensips_dialog_variables(blob))
 
 
-def parse_opensips_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
+def parse_opensips_dialog_variables(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
     """Parse a list in the `name#type#value|` format that OpenSIPS uses for dialog variables in its
     database. Return (name, type, value) tuples.
     """
@@ -144,7 +144,7 @@ def integer_variable_names(opensips_data: bytes) -> frozenset[bytes]:
     )
 
 
-def topology_hiding_contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
+def contact_variables_for_topology_hiding(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
     """Return the two dialog variables in which OpenSIPS' topology hiding stores the parties'
     Contacts, as (name, value) pairs. OpenSIPS requires them in each `dialog` row, so a missing one
     gets an empty value.

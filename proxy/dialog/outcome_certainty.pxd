@@ -11,9 +11,9 @@ cdef unsigned int STATUS_REQUEST_TIMEOUT
 cdef int _OUTCOME_CERTAINTY_NONE, _OUTCOME_CERTAINTY_INFERRED, _OUTCOME_CERTAINTY_OBSERVED
 
 @cython.locals(p="const unsigned char *")
-cpdef int certainty_of_call_answer(bytes payload) except -1
+cpdef int confidence_that_call_was_answered(bytes encoded_dialog) except -1
 @cython.locals(p="const unsigned char *", flags="unsigned int", is_timeout=bint)
-cpdef int certainty_of_call_end(bytes payload) except -1
-cpdef bint is_outcome_inferred(bytes payload) except -1
+cpdef int confidence_that_call_ended(bytes encoded_dialog) except -1
+cpdef bint is_answer_or_hang_up_inferred(bytes encoded_dialog) except -1
 @cython.locals(answer_rank=int, first_rank=int, second_rank=int, is_rerouted="unsigned int")
-cpdef int compare_outcome_certainty(bytes first, bytes second) except -9
+cpdef int compare_dialog_copies_by_reliability(bytes first, bytes second) except -9

@@ -37,14 +37,14 @@ _OUTCOME_CERTAINTY_INFERRED = 1  # also the rank of a call that has not ended
 _OUTCOME_CERTAINTY_OBSERVED = 2
 
 
-def certainty_of_call_answer(payload: bytes) -> int:
+def confidence_that_call_was_answered(encoded_dialog: bytes) -> int:
     """Return how certain it is that a call was answered.
 
     The result is `_OUTCOME_CERTAINTY_OBSERVED` if a node saw the 2xx or ACK,
     `_OUTCOME_CERTAINTY_INFERRED` if the answer was only deduced from a BYE, and
     `_OUTCOME_CERTAINTY_NONE` if no answer is recorded.
     """
-    p = payload
+    p = encoded_dialog
     if not get_u64(p, ANSWERED_MS_OFFSET):
         return _OUTCOME_CERTAINTY_NONE
     return (
@@ -54,14 +54,14 @@ def certainty_of_call_answer(payload: bytes) -> int:
     )
 
 
-def certainty_of_call_end(payload: bytes) -> int:
+def confidence_that_call_ended(encoded_dialog: bytes) -> int:
     """Return how reliably a dialog record tells how its call ended. When two nodes' records of a
     call differ, the one with the higher result is preferred.
 
     An end that a SIP message proves ranks above one inferred from a timeout. A call that has not
     ended ranks as `_OUTCOME_CERTAINTY_INFERRED`.
     """
-    p = payload
+    p = encoded_dialog
     if p[STATE_OFFSET] != DIALOG_STATE_DELETED:
         return _OUTCOME_CERTAINTY_INFERRED
     flags = get_u32(p, FLAGS_OFFSET)
@@ -78,18 +78,18 @@ def certainty_of_call_end(payload: bytes) -> int:
     return _OUTCOME_CERTAINTY_INFERRED if is_timeout else _OUTCOME_CERTAINTY_OBSERVED
 
 
-def is_outcome_inferred(payload: bytes) -> bool:
+def is_answer_or_hang_up_inferred(encoded_dialog: bytes) -> bool:
     """Return True if an ended call's answer or end was deduced rather than seen in a SIP message.
 
     A peer node may then have more accurate data.
     """
     return (
-        certainty_of_call_answer(payload) == _OUTCOME_CERTAINTY_INFERRED
-        or certainty_of_call_end(payload) != _OUTCOME_CERTAINTY_OBSERVED
+        confidence_that_call_was_answered(encoded_dialog) == _OUTCOME_CERTAINTY_INFERRED
+        or confidence_that_call_ended(encoded_dialog) != _OUTCOME_CERTAINTY_OBSERVED
     )
 
 
-def compare_outcome_certainty(first: bytes, second: bytes) -> int:
+def compare_dialog_copies_by_reliability(first: bytes, second: bytes) -> int:
     """Compare two nodes' dialog records of one call, to find the more reliable one.
 
     Return a positive number if `first` is more reliable, a negative one if `second` is, and
@@ -99,10 +99,13 @@ def compare_outcome_certainty(first: bytes, second: bytes) -> int:
     The result is also 0 for an answered call that has ended in only one of the records. Replication
     then merges the two records leg by leg.
     """
-    answer_rank = certainty_of_call_answer(first)
-    if answer_rank != certainty_of_call_answer(second):
-        return answer_rank - certainty_of_call_answer(second)
-    first_rank, second_rank = certainty_of_call_end(first), certainty_of_call_end(second)
+    answer_rank = confidence_that_call_was_answered(first)
+    if answer_rank != confidence_that_call_was_answered(second):
+        return answer_rank - confidence_that_call_was_answered(second)
+    first_rank, second_rank = (
+        confidence_that_call_ended(first),
+        confidence_that_call_ended(second),
+    )
     if answer_rank == _OUTCOME_CERTAINTY_NONE:
         is_rerouted = get_u32(first, FLAGS_OFFSET) & FLAG_INVITE_REROUTED
         if is_rerouted != get_u32(second, FLAGS_OFFSET) & FLAG_INVITE_REROUTED:
@@ -118,10 +121,10 @@ def compare_outcome_certainty(first: bytes, second: bytes) -> int:
     return first_rank - second_rank
 
 
-def _is_ended_by_party(payload: bytes) -> bool:
+def _is_ended_by_party(encoded_dialog: bytes) -> bool:
     """Return True if a BYE from the caller or the callee ended the call.
 
     Such a record is preferred to that of a node which missed the BYE and later ended the call with
     a BYE of its own.
     """
-    return get_u16(payload, END_REASON_OFFSET) in _BYE_END_REASONS
+    return get_u16(encoded_dialog, END_REASON_OFFSET) in _BYE_END_REASONS

@@ -17,7 +17,7 @@ from proxy.dialog.states import DialogState
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32
-from proxy.shm.record_loss import no_records_lost_since_ms
+from proxy.shm.table_integrity import table_intact_since_ms
 
 # Header words of the dialog table.
 _LAST_SYNC_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 144
@@ -39,43 +39,47 @@ class DialogReplicationTimestamps:
         self._dialog_table = table
         self._dialog_table_memory = table.arena
 
-    def on_synced(self, wall_ms: int, replicated_until_ms: int, peer_set_hash: int) -> None:
+    def on_dialogs_synced_with_peers(
+        self, wall_ms: int, replicated_until_ms: int, cluster_membership_hash: int
+    ) -> None:
         """Record that this node has received all calls that its peers created before
         `replicated_until_ms`.
 
-        `peer_set_hash` is a hash of the set of peers for which that is true.
+        `cluster_membership_hash` is a hash of the set of peers for which that is true.
         """
         self._dialog_table_memory.put_u64(_REPLICATED_UNTIL_MS_OFFSET, replicated_until_ms)
-        self._dialog_table_memory.put_u64(_PEER_SET_HASH_OFFSET, peer_set_hash)
+        self._dialog_table_memory.put_u64(_PEER_SET_HASH_OFFSET, cluster_membership_hash)
         self._dialog_table_memory.put_u64(_LAST_SYNC_TIME_OFFSET, wall_ms)
 
-    def replicated_until_ms(self, peer_set_hash: int) -> int:
+    def replicated_until_ms(self, cluster_membership_hash: int) -> int:
         """Return the time in ms up to which this node has received all calls of its peers.
 
         If a call was created before that time and has no record here, it is known to have ended.
 
-        `peer_set_hash` is a hash of the current set of peers. The result is 0 if the time was
-        stored for a different set, or if this node has lost records since.
+        `cluster_membership_hash` is a hash of the current set of peers. The result is 0 if the time
+        was stored for a different set, or if this node has lost records since.
         """
         has_lost_records = self._dialog_table_memory.u64(
             _LAST_SYNC_TIME_OFFSET
-        ) <= no_records_lost_since_ms(self._dialog_table)
-        if has_lost_records or peer_set_hash != self._dialog_table_memory.u64(
+        ) <= table_intact_since_ms(self._dialog_table)
+        if has_lost_records or cluster_membership_hash != self._dialog_table_memory.u64(
             _PEER_SET_HASH_OFFSET
         ):
             return 0
         until_ms: int = self._dialog_table_memory.u64(_REPLICATED_UNTIL_MS_OFFSET)
         return until_ms
 
-    def is_call_known_to_peers(self, payload: bytes) -> bool:
+    def is_call_known_to_peers(self, encoded_dialog: bytes) -> bool:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
         return (
-            get_u64(payload, dialog_layout.CREATED_MS_OFFSET)
+            get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET)
             < synced_at + _OUTAGE_DETECTION_DELAY_MS
         )
 
-    def may_be_ringing_on_peer(self, payload: bytes, rules: DialogTrackingSettings) -> bool:
+    def may_peer_consider_call_ringing(
+        self, encoded_dialog: bytes, dialog_settings: DialogTrackingSettings
+    ) -> bool:
         """Return True if a call has failed on this node, but a cluster peer may still record it as
         ringing.
 
@@ -87,17 +91,19 @@ class DialogReplicationTimestamps:
         With anycast the result is always False, because anycast nodes do not take over ringing
         calls.
         """
-        is_created_here = get_u16(payload, dialog_layout.DIALOG_ID_NODE_OFFSET) == rules.node_id
+        is_created_here = (
+            get_u16(encoded_dialog, dialog_layout.DIALOG_ID_NODE_OFFSET) == dialog_settings.node_id
+        )
         if (
-            rules.is_anycast_cluster
+            dialog_settings.is_anycast_cluster
             or not is_created_here
-            or get_u64(payload, dialog_layout.ANSWERED_MS_OFFSET)
+            or get_u64(encoded_dialog, dialog_layout.ANSWERED_MS_OFFSET)
         ):
             return False
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        ended_at = get_u64(payload, dialog_layout.ENDED_MS_OFFSET)
+        ended_at = get_u64(encoded_dialog, dialog_layout.ENDED_MS_OFFSET)
         return (
-            get_u64(payload, dialog_layout.CREATED_MS_OFFSET)
+            get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET)
             < synced_at
             < ended_at + _OUTAGE_DETECTION_DELAY_MS
         )
@@ -125,7 +131,9 @@ class DialogReplicationTimestamps:
         )
 
 
-def is_stale_peer_call(key: bytes, payload: bytes, replicated_until_ms: int) -> bool:
+def is_replica_of_long_ended_call(
+    key: bytes, encoded_dialog: bytes, replicated_until_ms: int
+) -> bool:
     """Return True if a dialog record from a cluster peer is for a call that has long ended.
 
     Call this only if this node has no record under `key`. This node has received all calls created
@@ -133,18 +141,20 @@ def is_stale_peer_call(key: bytes, payload: bytes, replicated_until_ms: int) -> 
     deleted.
     """
     if get_u64(
-        payload, dialog_layout.CREATED_MS_OFFSET
-    ) >= replicated_until_ms or is_dialog_tombstone(payload):
+        encoded_dialog, dialog_layout.CREATED_MS_OFFSET
+    ) >= replicated_until_ms or is_dialog_tombstone(encoded_dialog):
         return False
     # An ended call moves to a new key when its INVITE is sent again.
-    return payload[dialog_layout.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1
+    return (
+        encoded_dialog[dialog_layout.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1
+    )
 
 
-def make_stale_call_tombstone(payload: bytes) -> bytearray:
+def make_tombstone_for_ended_call(encoded_dialog: bytes) -> bytearray:
     """Return a deletion marker (tombstone) that replaces a peer's record of a call that has ended.
     The calling code assigns its version.
     """
-    draft = make_dialog_tombstone(payload)
+    draft = make_dialog_tombstone(encoded_dialog)
     draft[dialog_layout.STATE_OFFSET] = DialogState.DELETED
     put_u32(
         draft,

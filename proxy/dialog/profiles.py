@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from proxy.errors import UnknownDialogProfile
 from proxy.limits.bounds import MAX_DIALOG_PROFILE_VALUE_BYTES
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 
 GATEWAY_CALLS_PROFILE = b"gateway"  # built-in profile of the calls on each gateway
 PARKED_CALLS_PROFILE = b"parked"  # built-in profile of the calls in each parking slot
@@ -33,7 +33,7 @@ class DialogProfiles:
 
     def __init__(
         self,
-        table: ProfileTable,
+        table: DialogProfileTable,
         profiles_with_value: tuple[str, ...],
         no_value: tuple[str, ...],
         uses_gateway_quotas: bool = False,
@@ -67,47 +67,49 @@ class DialogProfiles:
             )
         return name + b"\0" + value
 
-    def add_dialog(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:
+    def add_dialog(
+        self, key: bytes, dialog_id: bytes, dialog_hash: int, limit: int, now: int
+    ) -> bool:
         """Add a dialog to a profile, unless the profile already has `limit` members (0 =
         unlimited).
 
         Return False if the limit, or this node's share of a gateway's limit, is reached. `key`
-        comes from `make_table_key`. `did` is the dialog ID, and `dialog_hash` is the hash of the
-        dialog's key in the dialog table.
+        comes from `make_table_key`. `dialog_id` is the dialog ID, and `dialog_hash` is the hash of
+        the dialog's key in the dialog table.
         """
         table = self.table
         if not self.uses_gateway_quotas or not key.startswith(_GATEWAY_CALLS_KEY_PREFIX):
-            return table.add_dialog_within_limit(key, did, dialog_hash, limit, now)
+            return table.add_dialog_within_limit(key, dialog_id, dialog_hash, limit, now)
         profile_key = _GATEWAY_QUOTA_KEY_PREFIX + key
         # the gateway has no limit, or this node has no quota yet
         if not table.has_profile_entry(profile_key):
-            return limit == 0 and table.add_dialog_within_limit(key, did, dialog_hash, 0, now)
+            return limit == 0 and table.add_dialog_within_limit(key, dialog_id, dialog_hash, 0, now)
         if not table.add_dialog_within_limit(
-            profile_key, did, dialog_hash, _COUNT_WHEN_QUOTA_IS_FULL if limit else 0, now
+            profile_key, dialog_id, dialog_hash, _COUNT_WHEN_QUOTA_IS_FULL if limit else 0, now
         ):
             return False
         is_added = False
         try:
-            is_added = table.add_dialog_within_limit(key, did, dialog_hash, limit, now)
+            is_added = table.add_dialog_within_limit(key, dialog_id, dialog_hash, limit, now)
         finally:
             if not is_added:
-                table.remove_member(profile_key, did, now)
+                table.remove_dialog_from_profile(profile_key, dialog_id, now)
         return is_added
 
-    def remove_dialog(self, key: bytes, did: bytes, now: int) -> bool:
+    def remove_dialog(self, key: bytes, dialog_id: bytes, now: int) -> bool:
         """Remove a dialog from the profile and value given by `key`; return False if it was not in
         it.
         """
         if self.uses_gateway_quotas and key.startswith(_GATEWAY_CALLS_KEY_PREFIX):
-            self.table.remove_member(_GATEWAY_QUOTA_KEY_PREFIX + key, did, now)
-        return self.table.remove_member(key, did, now)
+            self.table.remove_dialog_from_profile(_GATEWAY_QUOTA_KEY_PREFIX + key, dialog_id, now)
+        return self.table.remove_dialog_from_profile(key, dialog_id, now)
 
     def count_dialogs(self, name: bytes, value: bytes | None, now: int) -> int:
         """Return the number of dialogs in a profile; without `value`, the total of all values."""
         if not value and self.takes_value_by_profile_name.get(name):
             return sum(
                 local + remote
-                for _, local, remote in self.table.counts_by_prefix(name + b"\0", now)
+                for _, local, remote in self.table.dialog_counts_by_key_prefix(name + b"\0", now)
             )
         return self.table.member_count(self.make_table_key(name, value or b""), now)
 
@@ -122,7 +124,7 @@ class DialogProfiles:
             )
         return [
             (key[len(name) + 1 :], local + remote)
-            for key, local, remote in self.table.counts_by_prefix(name + b"\0", now)
+            for key, local, remote in self.table.dialog_counts_by_key_prefix(name + b"\0", now)
         ]
 
     def local_dialog_ids(self, name: bytes, value: bytes) -> list[bytes]:
@@ -138,7 +140,7 @@ def gateway_quota_key(gateway: bytes) -> bytes:
     return GATEWAY_QUOTA_KEY_PREFIX + _GATEWAY_CALLS_KEY_PREFIX + gateway
 
 
-def gateway_quota(table: ProfileTable, gateway: bytes, now: int) -> int | None:
+def gateway_quota(table: DialogProfileTable, gateway: bytes, now: int) -> int | None:
     """Return how many concurrent calls this node may send to `gateway`.
 
     In a cluster, a gateway's call limit is divided among the nodes. Return None if this node has

@@ -16,7 +16,6 @@ from proxy.dialog.layout import (
     EARLY_DIALOG_COUNT_INCREMENT,
     END_REASON_OFFSET,
     ENDED_MS_OFFSET,
-    EXTENSION_FIELDS_INDEX,
     FLAGS_OFFSET,
     FORMAT_VERSION,
     INVITE_BRANCH_HASH_OFFSET,
@@ -37,6 +36,7 @@ from proxy.dialog.layout import (
     LIFETIME_S_OFFSET,
     NEXT_TIMER_CHECK_AT_S_OFFSET,
     OFFSET_AFTER_DIALOG_ID,
+    OPTIONAL_FIELDS_INDEX,
     OWNER_NODE_OFFSET,
     RECORD_HEADER_BYTES,
     RECORD_LENGTH_OFFSET,
@@ -81,7 +81,7 @@ def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
     return _join_with_nul(call_id, caller_tag)
 
 
-def dialog_counter_increment(state: int) -> int:
+def packed_early_and_active_count(state: int) -> int:
     """Return the value that a dialog in `state` adds to the dialog table's combined counter of
     early and active dialogs.
 
@@ -92,10 +92,10 @@ def dialog_counter_increment(state: int) -> int:
     return EARLY_DIALOG_COUNT_INCREMENT if state == STATE_EARLY else 0
 
 
-def is_record_well_formed(payload: bytes) -> bool:
+def is_record_well_formed(encoded_dialog: bytes) -> bool:
     """Return True if all lengths and offsets in an encoded dialog record are within it."""
-    p = payload
-    size = len(payload)
+    p = encoded_dialog
+    size = len(encoded_dialog)
     if (
         size < RECORD_HEADER_BYTES
         or p[0] != FORMAT_VERSION
@@ -106,12 +106,12 @@ def is_record_well_formed(payload: bytes) -> bool:
     if strings_offset > size or not 0 < p[STATE_OFFSET] <= _HIGHEST_DIALOG_STATE_VALUE:
         return False
     end = strings_offset
-    for field in range(EXTENSION_FIELDS_INDEX):
+    for field in range(OPTIONAL_FIELDS_INDEX):
         end += get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
     # a tombstone from 0.1.0 keeps this length without the data
     if (
         end > size
-        or end + get_u16(p, STRING_LENGTHS_OFFSET + 2 * EXTENSION_FIELDS_INDEX)
+        or end + get_u16(p, STRING_LENGTHS_OFFSET + 2 * OPTIONAL_FIELDS_INDEX)
         > size
         > RECORD_HEADER_BYTES
     ):
@@ -127,20 +127,20 @@ def is_record_well_formed(payload: bytes) -> bool:
     return True
 
 
-def read_dialog_id(payload: bytes) -> bytes:
+def read_dialog_id(encoded_dialog: bytes) -> bytes:
     """Return the 16-byte, globally unique dialog ID of an encoded record."""
-    p = payload
+    p = encoded_dialog
     return p[DIALOG_ID_OFFSET:OFFSET_AFTER_DIALOG_ID]
 
 
-def format_dialog_id(payload: bytes) -> bytes:
+def format_dialog_id(encoded_dialog: bytes) -> bytes:
     """Return the dialog ID as it appears in this server's Record-Route entry.
 
     It consists of both halves of OpenSIPS' `dlg_id` in hex, lowest digit first, so that OpenSIPS
     can find the call. If sipherd 0.1.0 created the call, the ID is node, epoch and counter instead.
     """
     half = cython.declare(cython.uint, 0)
-    p = payload
+    p = encoded_dialog
     if not cython.compiled:
         out = bytearray(_MAX_DIALOG_ID_TEXT_BYTES)
     if p[DIALOG_ID_OFFSET + 7] & 0x80:
@@ -181,24 +181,24 @@ def _put_hex(data: bytearray, end: int, value: int) -> int:
             return end
 
 
-def read_dialog_string(payload: bytes, string_index: int) -> bytes:
+def read_dialog_string(encoded_dialog: bytes, string_index: int) -> bytes:
     """Return one of a dialog record's own strings, such as the From URI, by its index in
     layout.py.
     """
-    p = payload
+    p = encoded_dialog
     start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     for i in range(string_index):
         start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * i)
     end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * string_index)
-    return p[start:end] if end <= len(payload) else b""
+    return p[start:end] if end <= len(encoded_dialog) else b""
 
 
-def read_leg_string(payload: bytes, leg_offset: int, string_index: int) -> bytes:
+def read_leg_field(encoded_dialog: bytes, leg_offset: int, string_index: int) -> bytes:
     """Return one of a callee leg's strings, such as its Contact, from an encoded dialog record.
     `leg_offset` is the offset of the leg's header, and `string_index` the string's index in
     layout.py.
     """
-    p = payload
+    p = encoded_dialog
     start = (
         RECORD_HEADER_BYTES
         + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
@@ -209,9 +209,9 @@ def read_leg_string(payload: bytes, leg_offset: int, string_index: int) -> bytes
     return p[start : start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index)]
 
 
-def find_leg_offset(payload: bytes, tag: bytes) -> int:
+def find_leg_offset(encoded_dialog: bytes, tag: bytes) -> int:
     """Return the offset of the header of the callee leg with this tag, or -1."""
-    p = payload
+    p = encoded_dialog
     tag_bytes = tag
     length = len(tag)
     strings_offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
@@ -229,7 +229,7 @@ def find_leg_offset(payload: bytes, tag: bytes) -> int:
 
 
 def new_dialog_record(
-    did: bytes,
+    dialog_id: bytes,
     version: int,
     owner_node: int,
     now_ms: int,
@@ -238,17 +238,17 @@ def new_dialog_record(
     flags: int,
     cseq: int,
     branch_hash: int,
-    strings: tuple[bytes, ...],
+    string_fields: tuple[bytes, ...],
 ) -> bytes:
-    """Build the encoded dialog record for a new INVITE. `strings` are its string fields, in the
-    order of layout.py.
+    """Build the encoded dialog record for a new INVITE. `string_fields` are its string fields, in
+    the order of layout.py.
     """
-    size = RECORD_HEADER_BYTES + _checked_total_length(strings)
+    size = RECORD_HEADER_BYTES + _checked_total_length(string_fields)
     record = zeroed_buffer(size)
     p = record
     p[0] = FORMAT_VERSION
     p[STATE_OFFSET] = 1
-    put_bytes(p, DIALOG_ID_OFFSET, did, 0, OFFSET_AFTER_DIALOG_ID - DIALOG_ID_OFFSET)
+    put_bytes(p, DIALOG_ID_OFFSET, dialog_id, 0, OFFSET_AFTER_DIALOG_ID - DIALOG_ID_OFFSET)
     put_u64(p, REPLICATION_VERSION_OFFSET, version)
     put_u64(p, CREATED_MS_OFFSET, now_ms)
     put_u32(p, LIFETIME_S_OFFSET, lifetime_s)
@@ -260,7 +260,7 @@ def new_dialog_record(
     put_u32(p, RECORD_LENGTH_OFFSET, size)
     offset = STRING_LENGTHS_OFFSET
     end = RECORD_HEADER_BYTES
-    for text in strings:
+    for text in string_fields:
         length = len(text)
         put_u16(p, offset, length)
         put_bytes(p, end, text, 0, length)
@@ -270,7 +270,7 @@ def new_dialog_record(
 
 
 def copy_with_added_leg(
-    payload: bytes,
+    encoded_dialog: bytes,
     state: int,
     cseq: int,
     answered_ms: int,
@@ -279,17 +279,26 @@ def copy_with_added_leg(
     routes: bytes,
     socket: bytes,
     destination: bytes,
-    real_address: bytes,
+    nat_address: bytes,
 ) -> bytes:
     """Return a copy of an encoded record with one more callee leg."""
     draft = mutable_copy_with_added_leg(
-        payload, state, cseq, answered_ms, tag, contact, routes, socket, destination, real_address
+        encoded_dialog,
+        state,
+        cseq,
+        answered_ms,
+        tag,
+        contact,
+        routes,
+        socket,
+        destination,
+        nat_address,
     )
     return immutable_copy(draft)
 
 
 def mutable_copy_with_added_leg(
-    payload: bytes,
+    encoded_dialog: bytes,
     state: int,
     cseq: int,
     answered_ms: int,
@@ -298,19 +307,19 @@ def mutable_copy_with_added_leg(
     routes: bytes,
     socket: bytes,
     destination: bytes,
-    real_address: bytes,
+    nat_address: bytes,
 ) -> bytearray:
     """Return a mutable copy of an encoded record with one more callee leg."""
-    p = payload
+    p = encoded_dialog
     leg_count = p[LEG_COUNT_OFFSET]
     leg = RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
-    size = len(payload)
-    strings = (tag, contact, routes, socket, destination, _NO_SDP, real_address)
+    size = len(encoded_dialog)
+    strings = (tag, contact, routes, socket, destination, _NO_SDP, nat_address)
     end = size + LEG_HEADER_BYTES + _checked_total_length(strings)
     draft = zeroed_buffer(end)
     q = draft
-    put_bytes(q, 0, payload, 0, leg)
-    put_bytes(q, leg + LEG_HEADER_BYTES, payload, leg, size - leg)
+    put_bytes(q, 0, encoded_dialog, 0, leg)
+    put_bytes(q, leg + LEG_HEADER_BYTES, encoded_dialog, leg, size - leg)
     q[LEG_COUNT_OFFSET] = leg_count + 1
     put_u32(q, RECORD_LENGTH_OFFSET, end)
     q[leg + LEG_STATE_OFFSET] = state
@@ -328,22 +337,24 @@ def mutable_copy_with_added_leg(
     return draft
 
 
-def copy_with_dialog_string(payload: bytes, string_index: int, value: bytes) -> bytes:
+def replace_dialog_field(encoded_dialog: bytes, string_index: int, value: bytes) -> bytes:
     """Return a copy of an encoded dialog record in which one of the call's own strings, such as the
     From URI, is replaced by `value`. `string_index` is the string's index in layout.py.
     """
-    p = payload
+    p = encoded_dialog
     start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     for i in range(string_index):
         start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * i)
-    return _replace_string(payload, STRING_LENGTHS_OFFSET + 2 * string_index, start, value)
+    return _replace_string(encoded_dialog, STRING_LENGTHS_OFFSET + 2 * string_index, start, value)
 
 
-def copy_with_leg_string(payload: bytes, leg_offset: int, string_index: int, value: bytes) -> bytes:
+def replace_leg_field(
+    encoded_dialog: bytes, leg_offset: int, string_index: int, value: bytes
+) -> bytes:
     """Return a copy of an encoded dialog record in which one string of a callee leg, such as its
     Contact, is replaced by `value`. `string_index` is the string's index in layout.py.
     """
-    p = payload
+    p = encoded_dialog
     start = (
         RECORD_HEADER_BYTES
         + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
@@ -352,21 +363,21 @@ def copy_with_leg_string(payload: bytes, leg_offset: int, string_index: int, val
     for i in range(string_index):
         start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * i)
     return _replace_string(
-        payload, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index, start, value
+        encoded_dialog, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index, start, value
     )
 
 
-def _replace_string(payload: bytes, length_offset: int, start: int, value: bytes) -> bytes:
+def _replace_string(encoded_dialog: bytes, length_offset: int, start: int, value: bytes) -> bytes:
     """Return a copy of a record with one string replaced and later leg offsets adjusted."""
-    p = payload
+    p = encoded_dialog
     old_length = get_u16(p, length_offset)
-    size = len(payload)
+    size = len(encoded_dialog)
     length = _checked_string_length(value)
     draft = zeroed_buffer(size + length - old_length)
     q = draft
-    put_bytes(q, 0, payload, 0, start)
+    put_bytes(q, 0, encoded_dialog, 0, start)
     put_bytes(q, start, value, 0, length)
-    put_bytes(q, start + length, payload, start + old_length, size - start - old_length)
+    put_bytes(q, start + length, encoded_dialog, start + old_length, size - start - old_length)
     put_u16(q, length_offset, length)
     put_u32(q, RECORD_LENGTH_OFFSET, size + length - old_length)
     strings_offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
@@ -398,20 +409,20 @@ def _checked_string_length(text: bytes) -> int:
     return length
 
 
-def end_all_legs(draft: bytearray, reason: int, ended_ms: int) -> None:
-    """Mark a call as ended in the writable dialog record `draft`, together with all its remaining
-    callee legs, including ringing ones.
+def end_all_legs(mutable_record: bytearray, reason: int, ended_ms: int) -> None:
+    """Mark a call as ended in the writable dialog record `mutable_record`, together with all its
+    remaining callee legs, including ringing ones.
     """
-    p = draft
+    p = mutable_record
     offset = RECORD_HEADER_BYTES
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         if p[offset + LEG_STATE_OFFSET] != STATE_DELETED:
-            draft[offset + LEG_STATE_OFFSET] = STATE_DELETED
+            mutable_record[offset + LEG_STATE_OFFSET] = STATE_DELETED
             # keep the time of a BYE, because a peer that has seen the 2xx needs it
             if not p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
                 put_u64(p, offset + LEG_ENDED_MS_OFFSET, ended_ms)
                 put_u16(p, offset + LEG_END_REASON_OFFSET, reason)
         offset += LEG_HEADER_BYTES
-    draft[STATE_OFFSET] = STATE_DELETED
+    mutable_record[STATE_OFFSET] = STATE_DELETED
     put_u64(p, ENDED_MS_OFFSET, ended_ms)
     put_u16(p, END_REASON_OFFSET, reason)

@@ -11,10 +11,12 @@ cdef long long BRIDGED_CALL_HANGUP_WAIT_S, BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE
 cdef unsigned long long WRITE_FAILED_SENTINEL
 
 @cython.locals(p="const unsigned char *", ended_at="long long", flags="unsigned int")
-cpdef bint is_dialog_removable(bytes payload, long long now, long long delete_delay_s) except -1
+cpdef bint is_dialog_removable(
+    bytes encoded_dialog, long long now, long long delete_delay_s
+) except -1
 @cython.locals(finalized=list, dialog=Dialog)
 cpdef list finalize_ended_dialogs(list dialogs)
 @cython.locals(
-    flags="unsigned int", draft=bytearray, payload=bytes, commit_stamp="unsigned long long"
+    flags="unsigned int", draft=bytearray, payload=bytes, cas_token="unsigned long long"
 )
 cdef bint _finalize_dialog(Dialog dialog) except -1

@@ -31,9 +31,9 @@ if not cython.compiled:
 STATE_DELETED = int(DialogState.DELETED)
 
 
-def is_dialog_removable(payload: bytes, now: int, delete_delay_s: int) -> bool:
+def is_dialog_removable(encoded_dialog: bytes, now: int, delete_delay_s: int) -> bool:
     """Return True if an ended dialog has been kept long enough to be deleted."""
-    p = payload
+    p = encoded_dialog
     if p[STATE_OFFSET] != STATE_DELETED:
         return False
     ended_at, flags = get_u64(p, ENDED_MS_OFFSET) // 1000, get_u32(p, FLAGS_OFFSET)
@@ -53,7 +53,7 @@ def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
     """
     finalized = []
     for dialog in dialogs:
-        if dialog.store.is_responsible_for(dialog.encoded_record) and _finalize_dialog(dialog):
+        if dialog.store.is_owned_by_this_node(dialog.encoded_record) and _finalize_dialog(dialog):
             finalized.append(dialog)
     return finalized
 
@@ -67,8 +67,8 @@ def _finalize_dialog(dialog: Dialog) -> bool:
     payload = dialog.store.encode_with_new_version(
         draft, dialog_record_version(dialog.encoded_record)
     )
-    commit_stamp = dialog.store.commit_record(dialog.key, dialog.commit_stamp, payload)
-    if commit_stamp <= WRITE_FAILED_SENTINEL:
+    cas_token = dialog.store.commit_record(dialog.key, dialog.cas_token, payload)
+    if cas_token <= WRITE_FAILED_SENTINEL:
         return False
-    dialog.encoded_record, dialog.commit_stamp = payload, commit_stamp
+    dialog.encoded_record, dialog.cas_token = payload, cas_token
     return True

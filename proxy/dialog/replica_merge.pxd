@@ -1,14 +1,14 @@
 cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
-from proxy.dialog.outcome_certainty cimport compare_outcome_certainty
+from proxy.dialog.outcome_certainty cimport compare_dialog_copies_by_reliability
 from proxy.dialog.record cimport (
     read_dialog_id,
     end_all_legs,
     find_leg_offset,
-    read_leg_string,
+    read_leg_field,
     copy_with_added_leg,
-    copy_with_leg_string,
+    replace_leg_field,
 )
 from proxy.dialog.record_checks cimport is_valid_dialog_key, is_valid_dialog_record
 from proxy.shm.hash_functions cimport mix64
@@ -37,9 +37,9 @@ cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, _CDR_FLAGS_OF_DELETE
 cdef unsigned int _DIALOG_TIMER_NEVER_DUE
 
 @cython.locals(draft=bytearray, p="unsigned char *", field=int)
-cpdef bytearray make_dialog_tombstone(bytes payload)
+cpdef bytearray make_dialog_tombstone(bytes encoded_dialog)
 @cython.locals(p="const unsigned char *")
-cpdef bint is_dialog_tombstone(bytes payload) noexcept
+cpdef bint is_dialog_tombstone(bytes encoded_dialog) noexcept
 @cython.locals(
     remote_value="unsigned long long", local_value="unsigned long long", did=bytes, our_did=bytes,
     outcome_order=int,
@@ -50,7 +50,7 @@ cpdef bint _is_same_call(bytes remote, bytes local) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *")
 cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
 @cython.locals(flags="unsigned int")
-cpdef int cdr_write_progress(bytes payload) except -1
+cpdef int cdr_write_status(bytes encoded_dialog) except -1
 @cython.locals(
     w="const unsigned char *", p="const unsigned char *", offset=Py_ssize_t, leg=Py_ssize_t
 )
@@ -74,7 +74,8 @@ cdef bint _has_higher_cseq(
 @cython.locals(last=int, generated=int, base=int, previous=int, field=int, local="long long",
                remote="long long")
 cdef int _copy_higher_cseqs(
-    bytearray draft, Py_ssize_t leg_offset, const unsigned char *loser, Py_ssize_t loser_leg_offset
+    bytearray mutable_record, Py_ssize_t leg_offset, const unsigned char *loser,
+    Py_ssize_t loser_leg_offset
 ) except -1
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, tag=bytes)
 cdef bytes _add_missing_legs_ended_by_bye(bytes winner, bytes loser)
@@ -83,25 +84,26 @@ cdef bint _has_later_leg_state(const unsigned char *winner, Py_ssize_t leg_offse
                       const unsigned char *loser, Py_ssize_t loser_leg_offset) except -1
 @cython.locals(state=int)
 cdef int _copy_leg_state_and_end_details(
-    bytearray draft, Py_ssize_t leg_offset, const unsigned char *loser, Py_ssize_t loser_leg_offset
+    bytearray mutable_record, Py_ssize_t leg_offset, const unsigned char *loser,
+    Py_ssize_t loser_leg_offset
 ) except -1
 @cython.locals(
     p="unsigned char *", max_state=int, last_leg=Py_ssize_t, offset=Py_ssize_t, state=int,
     ended_ms="unsigned long long", reason=int, is_later=bint,
 )
-cdef int _derive_state_from_legs(bytearray draft) except -1
+cdef int _derive_state_from_legs(bytearray mutable_record) except -1
 
 
 cdef class DialogCodec(RecordCodec):
     cpdef bint is_valid_key(self, bytes key) except -1
     @cython.locals(flags="unsigned int")
-    cpdef bint is_valid_body(self, bytes body) except -1
-    cpdef unsigned long long highest_replication_version(self, bytes body) except? 0
+    cpdef bint is_valid_body(self, bytes encoded_record) except -1
+    cpdef unsigned long long highest_replication_version(self, bytes encoded_record) except? 0
     @cython.locals(checksum="unsigned long long", version="unsigned long long",
                    fingerprint="unsigned long long", has_ended=bint)
-    cpdef int compute_hashes_for_sync_check(self, bytes body) except -1
+    cpdef int compute_anti_entropy_checksums(self, bytes encoded_record) except -1
     cpdef bytes merge(self, bytes local, bytes remote)
     cpdef bytes copy_without_expired_entries(
-        self, bytes body, unsigned int local_node_id, unsigned long long now_s,
+        self, bytes encoded_record, unsigned int local_node_id, unsigned long long now_s,
         unsigned long long grace_s, unsigned long long tombstone_cutoff,
     )

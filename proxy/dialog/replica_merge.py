@@ -46,8 +46,8 @@ from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
 )
-from proxy.dialog.ended_call import read_steady_time_ms
-from proxy.dialog.fields import copy_with_extension_field, read_extension_field_value
+from proxy.dialog.ended_call import read_time_without_clock_jumps_ms
+from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     CREATED_MS_OFFSET,
@@ -97,14 +97,14 @@ from proxy.dialog.layout import (
     STRING_FIELD_COUNT,
     STRING_LENGTHS_OFFSET,
 )
-from proxy.dialog.outcome_certainty import compare_outcome_certainty
+from proxy.dialog.outcome_certainty import compare_dialog_copies_by_reliability
 from proxy.dialog.record import (
     copy_with_added_leg,
-    copy_with_leg_string,
     end_all_legs,
     find_leg_offset,
     read_dialog_id,
-    read_leg_string,
+    read_leg_field,
+    replace_leg_field,
 )
 from proxy.dialog.record_checks import is_valid_dialog_key, is_valid_dialog_record
 from proxy.dialog.states import DialogState
@@ -148,16 +148,16 @@ _CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
         LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET,
     ),
 )
-# extension fields that are written together with the 2xx
+# optional fields that are written together with the 2xx
 _FIELDS_WRITTEN_WITH_2XX = (b"gateways", b"number", b"answered_by", b"branches")
 _CDR_FLAGS_OF_DELETED_DIALOG = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 
 
-def make_dialog_tombstone(payload: bytes) -> bytearray:
+def make_dialog_tombstone(encoded_dialog: bytes) -> bytearray:
     """Return the deletion marker (tombstone) for an ended dialog, as a mutable copy of its record's
     header.
     """
-    draft = bytearray(payload[:RECORD_HEADER_BYTES])
+    draft = bytearray(encoded_dialog[:RECORD_HEADER_BYTES])
     p = draft
     p[LEG_COUNT_OFFSET] = 0
     p[PROFILE_COUNT_OFFSET] = 0
@@ -169,9 +169,9 @@ def make_dialog_tombstone(payload: bytes) -> bytearray:
     return draft
 
 
-def is_dialog_tombstone(payload: bytes) -> bool:
+def is_dialog_tombstone(encoded_dialog: bytes) -> bool:
     """Return True if a dialog record only marks a deleted call, whose CDR has been written."""
-    p = payload
+    p = encoded_dialog
     return p[STATE_OFFSET] == STATE_DELETED and get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITTEN != 0
 
 
@@ -190,11 +190,11 @@ def _is_peer_record_newer(remote: bytes, local: bytes) -> bool:
             return did > our_did
     elif remote[STATE_OFFSET] + local[STATE_OFFSET] == STATE_UNCONFIRMED + STATE_EARLY:
         return remote[STATE_OFFSET] == STATE_EARLY
-    outcome_order = compare_outcome_certainty(remote, local)
+    outcome_order = compare_dialog_copies_by_reliability(remote, local)
     if outcome_order:
         return outcome_order > 0
-    remote_value = cdr_write_progress(remote)
-    local_value = cdr_write_progress(local)
+    remote_value = cdr_write_status(remote)
+    local_value = cdr_write_status(local)
     if remote_value != local_value:
         return remote_value > local_value
     is_other_owner = get_u16(remote, OWNER_NODE_OFFSET) != get_u16(local, OWNER_NODE_OFFSET)
@@ -211,9 +211,9 @@ def _is_peer_record_newer(remote: bytes, local: bytes) -> bool:
     return remote > local
 
 
-def _is_bridged(payload: bytes) -> bool:
+def _is_bridged(encoded_dialog: bytes) -> bool:
     """Return True if a transfer or parking has permanently replaced one party of a call."""
-    return len(read_extension_field_value(payload, b"joined")) > 0
+    return len(read_optional_field_value(encoded_dialog, b"joined")) > 0
 
 
 def _is_same_call(remote: bytes, local: bytes) -> bool:
@@ -249,9 +249,9 @@ def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
     )
 
 
-def cdr_write_progress(payload: bytes) -> int:
+def cdr_write_status(encoded_dialog: bytes) -> int:
     """Return 2 if a call's CDR is written, 1 if it is being written, and otherwise 0."""
-    flags = get_u32(payload, FLAGS_OFFSET)
+    flags = get_u32(encoded_dialog, FLAGS_OFFSET)
     return 2 if flags & FLAG_CDR_WRITTEN else 1 if flags & FLAG_CDR_WRITE_STARTED else 0
 
 
@@ -275,7 +275,7 @@ def _merge_2xx_details_of_dialog(winner: bytes, loser: bytes) -> bytes:
     offset = RECORD_HEADER_BYTES
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         if get_u64(p, offset + LEG_ANSWERED_MS_OFFSET):
-            leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG_INDEX))
+            leg = find_leg_offset(winner, read_leg_field(loser, offset, LEG_TAG_INDEX))
             if (
                 leg >= 0
                 and winner[leg + LEG_FLAGS_OFFSET]
@@ -300,10 +300,10 @@ def _with_earlier_answer_time(
     `leg_offset` and `loser_leg_offset` are the leg's offsets in `winner` and in the discarded
     replica `loser`.
     """
-    loser_answer_ms = read_steady_time_ms(
+    loser_answer_ms = read_time_without_clock_jumps_ms(
         loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
     )
-    if loser_answer_ms >= read_steady_time_ms(
+    if loser_answer_ms >= read_time_without_clock_jumps_ms(
         winner, leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
     ):
         return winner
@@ -324,10 +324,10 @@ def _with_earlier_answer_time(
     if get_u64(winner, ANSWERED_MS_OFFSET) != get_u64(winner, leg_offset + LEG_ANSWERED_MS_OFFSET):
         return immutable_copy(draft)
     put_u64(draft, ANSWERED_MS_OFFSET, get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET))
-    return copy_with_extension_field(
+    return copy_with_optional_field(
         immutable_copy(draft),
         CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-        read_extension_field_value(loser, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD),
+        read_optional_field_value(loser, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD),
     )
 
 
@@ -348,12 +348,12 @@ def _copy_2xx_details_of_leg(
         LEG_NAT_ADDRESS_INDEX,
         LEG_SDP_INDEX,
     ):
-        if field == LEG_ROUTES_INDEX or not read_leg_string(winner, leg_offset, field):
-            winner = copy_with_leg_string(
-                winner, leg_offset, field, read_leg_string(loser, loser_leg_offset, field)
+        if field == LEG_ROUTES_INDEX or not read_leg_field(winner, leg_offset, field):
+            winner = replace_leg_field(
+                winner, leg_offset, field, read_leg_field(loser, loser_leg_offset, field)
             )
     for name in _FIELDS_WRITTEN_WITH_2XX:
-        winner = copy_with_extension_field(winner, name, read_extension_field_value(loser, name))
+        winner = copy_with_optional_field(winner, name, read_optional_field_value(loser, name))
     draft = mutable_copy(winner)
     draft[leg_offset + LEG_FLAGS_OFFSET] &= ~LEG_FLAG_2XX_MISSED
     draft[leg_offset + LEG_FLAGS_OFFSET] |= loser[loser_leg_offset + LEG_FLAGS_OFFSET] & (
@@ -383,7 +383,7 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
     draft = None
     offset = RECORD_HEADER_BYTES
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
-        leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG_INDEX))
+        leg = find_leg_offset(winner, read_leg_field(loser, offset, LEG_TAG_INDEX))
         if leg >= 0:
             is_ahead = (
                 p[offset + LEG_STATE_OFFSET] >= STATE_CONFIRMED
@@ -407,10 +407,10 @@ def _merge_ack_and_bye_state_of_legs(winner: bytes, loser: bytes) -> bytes:
             FLAGS_OFFSET,
             get_u32(w, FLAGS_OFFSET) | get_u32(p, FLAGS_OFFSET) & FLAG_END_INFERRED_FROM_TIMEOUT,
         )
-    return copy_with_extension_field(
+    return copy_with_optional_field(
         immutable_copy(draft),
         CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-        read_extension_field_value(loser, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD),
+        read_optional_field_value(loser, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD),
     )
 
 
@@ -429,7 +429,7 @@ def _has_higher_cseq(winner: bytes, leg_offset: int, loser: bytes, loser_leg_off
 
 
 def _copy_higher_cseqs(
-    draft: bytearray, leg_offset: int, loser: bytes, loser_leg_offset: int
+    mutable_record: bytearray, leg_offset: int, loser: bytes, loser_leg_offset: int
 ) -> int:
     """Raise a leg's CSeq numbers to those in another node's replica, so that none is used twice.
 
@@ -438,19 +438,23 @@ def _copy_higher_cseqs(
     """
     for last, generated, base, previous in _CSEQ_FIELD_OFFSETS_BY_DIRECTION:
         put_u32(
-            draft,
+            mutable_record,
             leg_offset + last,
-            max(get_u32(draft, leg_offset + last), get_u32(loser, loser_leg_offset + last)),
+            max(
+                get_u32(mutable_record, leg_offset + last), get_u32(loser, loser_leg_offset + last)
+            ),
         )
-        local = get_u32(draft, leg_offset + generated)
+        local = get_u32(mutable_record, leg_offset + generated)
         remote = get_u32(loser, loser_leg_offset + generated)
         shifts = (
-            local - get_u32(draft, leg_offset + base),
+            local - get_u32(mutable_record, leg_offset + base),
             remote - get_u32(loser, loser_leg_offset + base),
         )
         if (shifts[1], remote) > (shifts[0], local):
             for field in (generated, base, previous):
-                put_u32(draft, leg_offset + field, get_u32(loser, loser_leg_offset + field))
+                put_u32(
+                    mutable_record, leg_offset + field, get_u32(loser, loser_leg_offset + field)
+                )
     return 0
 
 
@@ -464,7 +468,7 @@ def _add_missing_legs_ended_by_bye(winner: bytes, loser: bytes) -> bytes:
     p = loser
     offset = RECORD_HEADER_BYTES
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
-        tag = read_leg_string(loser, offset, LEG_TAG_INDEX)
+        tag = read_leg_field(loser, offset, LEG_TAG_INDEX)
         if (
             p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
             and winner[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS
@@ -476,11 +480,11 @@ def _add_missing_legs_ended_by_bye(winner: bytes, loser: bytes) -> bytes:
                 get_u32(p, offset + LEG_CALLER_CSEQ_OFFSET),
                 0,
                 tag,
-                read_leg_string(loser, offset, LEG_CONTACT_INDEX),
-                read_leg_string(loser, offset, LEG_ROUTES_INDEX),
-                read_leg_string(loser, offset, LEG_SOCKET_INDEX),
-                read_leg_string(loser, offset, LEG_DESTINATION_INDEX),
-                read_leg_string(loser, offset, LEG_NAT_ADDRESS_INDEX),
+                read_leg_field(loser, offset, LEG_CONTACT_INDEX),
+                read_leg_field(loser, offset, LEG_ROUTES_INDEX),
+                read_leg_field(loser, offset, LEG_SOCKET_INDEX),
+                read_leg_field(loser, offset, LEG_DESTINATION_INDEX),
+                read_leg_field(loser, offset, LEG_NAT_ADDRESS_INDEX),
             )
         offset += LEG_HEADER_BYTES
     return winner
@@ -522,36 +526,40 @@ def _has_later_leg_state(
 
 
 def _copy_leg_state_and_end_details(
-    draft: bytearray, leg_offset: int, loser: bytes, loser_leg_offset: int
+    mutable_record: bytearray, leg_offset: int, loser: bytes, loser_leg_offset: int
 ) -> int:
     """Copy a leg's state, BYE flag, end time and end reason into a merged dialog record. They come
     from `loser`, the replica that the merge discards.
     """
     state = loser[loser_leg_offset + LEG_STATE_OFFSET]
-    if draft[leg_offset + LEG_STATE_OFFSET] != STATE_EARLY:  # an early leg still waits for its 2xx
-        draft[leg_offset + LEG_STATE_OFFSET] = STATE_DELETED if state == STATE_EARLY else state
-    draft[leg_offset + LEG_FLAGS_OFFSET] |= (
+    if (
+        mutable_record[leg_offset + LEG_STATE_OFFSET] != STATE_EARLY
+    ):  # an early leg still waits for its 2xx
+        mutable_record[leg_offset + LEG_STATE_OFFSET] = (
+            STATE_DELETED if state == STATE_EARLY else state
+        )
+    mutable_record[leg_offset + LEG_FLAGS_OFFSET] |= (
         loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
     )
     put_u64(
-        draft,
+        mutable_record,
         leg_offset + LEG_ENDED_MS_OFFSET,
         get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET),
     )
     put_u16(
-        draft,
+        mutable_record,
         leg_offset + LEG_END_REASON_OFFSET,
         get_u16(loser, loser_leg_offset + LEG_END_REASON_OFFSET),
     )
     return 0
 
 
-def _derive_state_from_legs(draft: bytearray) -> int:
+def _derive_state_from_legs(mutable_record: bytearray) -> int:
     """Set the overall state of a merged dialog record from the states of its callee legs.
 
     The call ends when its last answered leg has ended.
     """
-    p = draft
+    p = mutable_record
     if not get_u64(p, ANSWERED_MS_OFFSET):
         return 0
     max_state, last_leg = 0, RECORD_HEADER_BYTES
@@ -569,12 +577,14 @@ def _derive_state_from_legs(draft: bytearray) -> int:
             last_leg = offset
         offset += LEG_HEADER_BYTES
     if max_state:
-        draft[STATE_OFFSET] = max_state
+        mutable_record[STATE_OFFSET] = max_state
         return 0
     ended_ms = get_u64(p, last_leg + LEG_ENDED_MS_OFFSET)
     reason = get_u16(p, last_leg + LEG_END_REASON_OFFSET)
-    end_all_legs(draft, reason, ended_ms)
-    put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, ended_ms // 1000 + _ENDED_DIALOG_RETENTION_S)
+    end_all_legs(mutable_record, reason, ended_ms)
+    put_u32(
+        mutable_record, NEXT_TIMER_CHECK_AT_S_OFFSET, ended_ms // 1000 + _ENDED_DIALOG_RETENTION_S
+    )
     return 0
 
 
@@ -585,35 +595,43 @@ class DialogCodec(RecordCodec):
         """Return True if `key` is a valid dialog key (Call-ID and tag)."""
         return is_valid_dialog_key(key)
 
-    def is_valid_body(self, body: bytes) -> bool:
-        """Return True if `body` is a valid dialog record or a header-only tombstone."""
-        if not is_valid_dialog_record(body) or get_u64(body, REPLICATION_VERSION_OFFSET) == 0:
+    def is_valid_body(self, encoded_record: bytes) -> bool:
+        """Return True if `encoded_record` is a valid dialog record or a header-only tombstone."""
+        if (
+            not is_valid_dialog_record(encoded_record)
+            or get_u64(encoded_record, REPLICATION_VERSION_OFFSET) == 0
+        ):
             return False
-        if get_u16(body, OWNER_NODE_OFFSET) == 0 or get_u16(body, DIALOG_ID_NODE_OFFSET) == 0:
+        if (
+            get_u16(encoded_record, OWNER_NODE_OFFSET) == 0
+            or get_u16(encoded_record, DIALOG_ID_NODE_OFFSET) == 0
+        ):
             return False
-        flags = get_u32(body, FLAGS_OFFSET)
+        flags = get_u32(encoded_record, FLAGS_OFFSET)
         if flags & FLAG_CDR_WRITTEN:
             return (
                 flags & FLAG_CDR_WRITE_STARTED != 0
-                and is_dialog_tombstone(body)
-                and len(body) == RECORD_HEADER_BYTES
+                and is_dialog_tombstone(encoded_record)
+                and len(encoded_record) == RECORD_HEADER_BYTES
             )
-        return flags & FLAG_CDR_WRITE_STARTED == 0 or body[STATE_OFFSET] == STATE_DELETED
+        return flags & FLAG_CDR_WRITE_STARTED == 0 or encoded_record[STATE_OFFSET] == STATE_DELETED
 
-    def highest_replication_version(self, body: bytes) -> int:
-        """Return the replication version of the encoded dialog record `body`."""
-        return get_u64(body, REPLICATION_VERSION_OFFSET)
+    def highest_replication_version(self, encoded_record: bytes) -> int:
+        """Return the replication version of the encoded dialog record `encoded_record`."""
+        return get_u64(encoded_record, REPLICATION_VERSION_OFFSET)
 
-    def compute_hashes_for_sync_check(self, body: bytes) -> int:
+    def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
         """Compute the fingerprint of a dialog record, which nodes use to compare their data.
 
         The result is stored in `RecordCodec.live_data_fingerprint`, or in
         `RecordCodec.tombstone_fingerprint` if the dialog has ended.
         """
-        checksum = crc32(body)
-        version = get_u64(body, REPLICATION_VERSION_OFFSET)
-        fingerprint = mix64(mix64(version ^ checksum) ^ get_u16(body, OWNER_NODE_OFFSET) ^ checksum)
-        has_ended = body[STATE_OFFSET] == STATE_DELETED
+        checksum = crc32(encoded_record)
+        version = get_u64(encoded_record, REPLICATION_VERSION_OFFSET)
+        fingerprint = mix64(
+            mix64(version ^ checksum) ^ get_u16(encoded_record, OWNER_NODE_OFFSET) ^ checksum
+        )
+        has_ended = encoded_record[STATE_OFFSET] == STATE_DELETED
         self.live_data_fingerprint = 0 if has_ended else fingerprint
         self.tombstone_fingerprint = fingerprint if has_ended else 0
         return 0
@@ -632,16 +650,21 @@ class DialogCodec(RecordCodec):
         return _merge_ack_and_bye_state_of_legs(_merge_2xx_details_of_dialog(local, remote), remote)
 
     def copy_without_expired_entries(
-        self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
+        self,
+        encoded_record: bytes,
+        local_node_id: int,
+        now_s: int,
+        grace_s: int,
+        tombstone_cutoff: int,
     ) -> bytes | None:
-        """Return the dialog record `body` unchanged, or None if it may be deleted.
+        """Return the dialog record `encoded_record` unchanged, or None if it may be deleted.
 
         Only the tombstone of an ended call is deleted, once every node has it. A call whose
         lifetime has expired is not dropped here; the active node ends it.
         """
         return (
             None
-            if is_dialog_tombstone(body)
-            and get_u64(body, REPLICATION_VERSION_OFFSET) < tombstone_cutoff
-            else body
+            if is_dialog_tombstone(encoded_record)
+            and get_u64(encoded_record, REPLICATION_VERSION_OFFSET) < tombstone_cutoff
+            else encoded_record
         )

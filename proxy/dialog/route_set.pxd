@@ -14,8 +14,8 @@ cpdef bytes remote_target(Message message)
 cpdef bint has_contact_uri(Message message, bytes uri) except -1
 cpdef bytes extract_route_set_to_caller(Message request)
 @cython.locals(first_index=int, did_param=bytes, routes=list, value=bytes)
-cpdef bytes extract_route_set_to_callee(Message response, bytes did)
+cpdef bytes extract_route_set_to_callee(Message response, bytes dialog_id)
 @cython.locals(data=bytes, start=Py_ssize_t, offset=Py_ssize_t, end=Py_ssize_t)
-cdef bint _is_own_record_route(Message response, int first_header_index, bytes did) except -1
+cdef bint _is_own_record_route(Message response, int first_header_index, bytes dialog_id) except -1
 @cython.locals(line=bytes)
 cdef bytes _join_route_values(list values)

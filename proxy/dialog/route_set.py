@@ -58,16 +58,16 @@ def extract_route_set_to_caller(request: Message) -> bytes:
     return _join_route_values(request.values(RECORD_ROUTE))
 
 
-def extract_route_set_to_callee(response: Message, did: bytes) -> bytes:
+def extract_route_set_to_callee(response: Message, dialog_id: bytes) -> bytes:
     """Return the route set towards the callee: a response's Record-Route values above this server's
     own, in reverse order.
     """
     first_index = response.first_header_index(RECORD_ROUTE)
     if first_index < 0:
         return b""
-    if _is_own_record_route(response, first_index, did):  # the common case
+    if _is_own_record_route(response, first_index, dialog_id):  # the common case
         return b""
-    did_param = b";did=" + did
+    did_param = b";did=" + dialog_id
     routes: list[bytes] = []
     for value in response.values(RECORD_ROUTE):
         if value.find(did_param) >= 0:
@@ -77,8 +77,9 @@ def extract_route_set_to_callee(response: Message, did: bytes) -> bytes:
     return b""
 
 
-def _is_own_record_route(response: Message, first_header_index: int, did: bytes) -> bool:
-    """Return True if a response's top Record-Route value is this server's entry for dialog `did`.
+def _is_own_record_route(response: Message, first_header_index: int, dialog_id: bytes) -> bool:
+    """Return True if a response's top Record-Route value is this server's entry for dialog
+    `dialog_id`.
 
     `first_header_index` is the index of the first Record-Route header line.
     """
@@ -90,7 +91,9 @@ def _is_own_record_route(response: Message, first_header_index: int, did: bytes)
     )
     offset = start + 1  # flow tokens may lie between the dialog ID and the cookie
     return (
-        offset < end and data[start] == ord("<") and _DIALOG_ID_PARAMETER + did in data[offset:end]
+        offset < end
+        and data[start] == ord("<")
+        and _DIALOG_ID_PARAMETER + dialog_id in data[offset:end]
     )
 
 

@@ -21,18 +21,18 @@ from typing import Any, Final
 
 from proxy.dialog import layout
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
-from proxy.dialog.fields import copy_with_extension_field
+from proxy.dialog.fields import copy_with_optional_field
 from proxy.dialog.opensips_fields import (
     OPENSIPS_INTERNAL_VARIABLES,
     OPENSIPS_SDP_VARIABLE_NAMES,
     VARIABLE_NAME_FOR_OPENSIPS_DATA,
+    contact_variables_for_topology_hiding,
     encode_opensips_list,
     extract_opensips_data,
     integer_variable_names,
+    parse_opensips_dialog_variables,
     parse_opensips_list,
-    parse_opensips_typed_list,
     restore_opensips_data,
-    topology_hiding_contact_variables,
 )
 from proxy.dialog.record_checks import NAME_VALUE_LENGTH_PREFIX_BYTES, is_valid_dialog_entry
 from proxy.dialog.states import DialogState
@@ -169,7 +169,7 @@ def read_row_version(row: Mapping[str, Any]) -> int:
     return 0
 
 
-def read_version_before_external_edit(row: Mapping[str, Any]) -> int:
+def read_last_version_written_by_sipherd(row: Mapping[str, Any]) -> int:
     """Return the version that sipherd last wrote to a `dialog` row, even if another program has
     changed the row since.
 
@@ -192,7 +192,7 @@ def dialog_record_from_row(
     `CorruptRecord` if the row is not a valid dialog or contains text that is unsafe in a SIP
     message.
     """
-    row_variables = list(parse_opensips_typed_list(_bytes_from_column(row["vars"])))
+    row_variables = list(parse_opensips_dialog_variables(_bytes_from_column(row["vars"])))
     texts = {name: value for name, _, value in row_variables}
     record = _decode_embedded_record(texts.get(DIALOG_VAR_FOR_ENCODED_RECORD, b""))
     is_own_row = record is not None
@@ -378,12 +378,12 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
         )
         pairs += [(name, sdp) for name, sdp in sdps if sdp]
     variables = encode_opensips_list(
-        topology_hiding_contact_variables(opensips_data) + pairs,
+        contact_variables_for_topology_hiding(opensips_data) + pairs,
         integer_variable_names(opensips_data) if opensips_data else (),
     )
     # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
-    payload = copy_with_extension_field(encode_dialog_record(record), b"branches", b"")
-    payload = copy_with_extension_field(payload, b"response", b"")  # only for a replacement worker
+    payload = copy_with_optional_field(encode_dialog_record(record), b"branches", b"")
+    payload = copy_with_optional_field(payload, b"response", b"")  # only for a replacement worker
     free_bytes = (
         MAX_VARS_COLUMN_BYTES
         - len(prefix)
@@ -399,11 +399,11 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     return b"%b%b#1#%b|%b" % (prefix, DIALOG_VAR_FOR_ENCODED_RECORD, b64encode(blob), variables)
 
 
-def _copy_without_sdp_and_early_legs(record: DialogRecord, payload: bytes) -> DialogRecord:
+def _copy_without_sdp_and_early_legs(record: DialogRecord, encoded_dialog: bytes) -> DialogRecord:
     """Return a smaller copy of a dialog record, without its SDP and its unconfirmed callee legs, so
     that it fits into a database row.
     """
-    dialog_record = decode_dialog_record(record.key, payload)
+    dialog_record = decode_dialog_record(record.key, encoded_dialog)
     dialog_record.callees = [
         leg for leg in dialog_record.callees if leg.is_confirmed
     ] or dialog_record.callees[:1]

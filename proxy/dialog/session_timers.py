@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from proxy.dialog.bridge import is_party_present
+from proxy.dialog.bridge import is_party_still_in_call
 from proxy.dialog.decoded import DialogRecord
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
@@ -80,7 +80,9 @@ def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
 def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
     """Return the session timers of the parties that are still in the call."""
     timers = decode_session_timers(record.session_timer_state) if record.session_timer_state else {}
-    return {party: timer for party, timer in timers.items() if is_party_present(record, party)}
+    return {
+        party: timer for party, timer in timers.items() if is_party_still_in_call(record, party)
+    }
 
 
 def restart_session_timer(

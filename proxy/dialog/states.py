@@ -144,7 +144,7 @@ DIALOG_TRANSITIONS: dict[DialogState, dict[DialogEvent, DialogState | None]] = {
 DIALOG_EVENT_COUNT = len(DialogEvent)
 
 
-def flatten_transitions() -> bytes:
+def transition_table_as_bytes() -> bytes:
     """Return the dialog state machine's transition table as a flat byte string.
 
     The byte at `state * DIALOG_EVENT_COUNT + event` is the next state; 0 ignores the event.

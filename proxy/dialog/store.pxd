@@ -3,7 +3,7 @@ cimport cython
 from proxy.versions.hlc cimport HybridClock
 from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.record cimport (
-    is_record_well_formed, read_dialog_string, dialog_counter_increment,
+    is_record_well_formed, read_dialog_string, packed_early_and_active_count,
 )
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.shm.shared_cluster_state cimport SharedClusterState
@@ -48,25 +48,27 @@ cdef class DialogStore:
     @cython.locals(payload=bytes)
     cpdef tuple read_record(self, bytes key)
     @cython.locals(tag=bytes, p="const unsigned char *", owner="unsigned int")
-    cpdef bint is_responsible_for(self, bytes payload) except *
-    cpdef unsigned long long sharing_tag_epoch(self, bytes payload) except? 0
+    cpdef bint is_owned_by_this_node(self, bytes encoded_dialog) except *
+    cpdef unsigned long long sharing_tag_epoch(self, bytes encoded_dialog) except? 0
     @cython.locals(p="unsigned char *")
-    cpdef bytes encode_with_new_version(self, bytearray draft, unsigned long long previous_version)
+    cpdef bytes encode_with_new_version(
+        self, bytearray mutable_record, unsigned long long previous_version
+    )
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long commit_record(self, bytes key, unsigned long long commit_stamp,
-                                   bytes payload) except? 2
+    cpdef unsigned long long commit_record(self, bytes key, unsigned long long cas_token,
+                                   bytes encoded_dialog) except? 2
     cpdef bint remove_ended_dialog(
-        self, bytes key, unsigned long long commit_stamp, bytes payload
+        self, bytes key, unsigned long long cas_token, bytes encoded_dialog
     ) except *
-    cpdef bint remove_record(self, bytes key, unsigned long long commit_stamp) except *
-    @cython.locals(payload=bytes, commit_stamp="unsigned long long")
+    cpdef bint remove_record(self, bytes key, unsigned long long cas_token) except *
+    @cython.locals(payload=bytes, cas_token="unsigned long long")
     cpdef bint remove_dialog_if_finished(self, bytes key) except *
     cpdef queue_commit_retry(self, object apply_change)
-    cpdef retry_until_replicated(self, object apply_change)
+    cpdef defer_change_until_dialog_arrives(self, object apply_change)
     cpdef retry_failed_commits(self, double now)
     cpdef count_commit_error(self, object error)
 
 
 @cython.locals(p="const unsigned char *", due_at="long long", is_answered=bint)
-cpdef bint is_dialog_long_overdue(bytes payload, long long now_s) except *
-cpdef unsigned long long dialog_record_version(bytes payload) except? 0
+cpdef bint is_dialog_abandoned(bytes encoded_dialog, long long now_s) except *
+cpdef unsigned long long dialog_record_version(bytes encoded_dialog) except? 0

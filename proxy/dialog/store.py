@@ -27,8 +27,8 @@ from proxy.dialog.layout import (
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import (
-    dialog_counter_increment,
     is_record_well_formed,
+    packed_early_and_active_count,
     read_dialog_string,
 )
 from proxy.dialog.replica_merge import make_dialog_tombstone
@@ -135,22 +135,22 @@ class DialogStore:
         dialog_id = zeroed_buffer(16)
         p = dialog_id
         put_u64(p, 0, self.next_dialog_id)
-        put_u32(p, 8, self.table.dialog_id_epoch())
+        put_u32(p, 8, self.table.dialog_id_generator_seed())
         put_u16(p, 12, self.rules.node_id)
         self.next_dialog_id += 1
         return immutable_copy(dialog_id)
 
     def read_record(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return the encoded dialog record for `key` and its commit stamp, with which a later write
+        """Return the encoded dialog record for `key` and its CAS token, with which a later write
         detects concurrent changes. The result is (None, 0) if the record is absent or corrupt.
         """
         payload = self.table.read(key)
         if payload is not None and not is_record_well_formed(payload):
             self.counters.add(CORRUPT_SHM_RECORDS, 1)
             return None, 0
-        return payload, self.table.stamp_of_last_read_record
+        return payload, self.table.cas_token_of_last_read_record
 
-    def is_responsible_for(self, payload: bytes) -> bool:
+    def is_owned_by_this_node(self, encoded_dialog: bytes) -> bool:
         """Return True if this node is responsible for a dialog's pings, timeout, CDR and removal.
 
         A dialog with a sharing tag belongs to the node that is active for the tag. A dialog without
@@ -164,8 +164,8 @@ class DialogStore:
         """
         if self.cluster is None:
             return True
-        tag = read_dialog_string(payload, SHARING_TAG_INDEX)
-        p = payload
+        tag = read_dialog_string(encoded_dialog, SHARING_TAG_INDEX)
+        p = encoded_dialog
         owner = get_u16(p, OWNER_NODE_OFFSET)
         prefers_creator = (
             self.rules.is_anycast_cluster and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
@@ -175,11 +175,13 @@ class DialogStore:
             and get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S
         ):
             owner = get_u16(p, DIALOG_ID_NODE_OFFSET)
-        if self.cluster.is_responsible_for_record(tag, owner):
+        if self.cluster.is_this_node_responsible(tag, owner):
             return True
-        return is_dialog_long_overdue(payload, self.wall) and not self.cluster.has_sharing_tag(tag)
+        return is_dialog_abandoned(encoded_dialog, self.wall) and not self.cluster.has_sharing_tag(
+            tag
+        )
 
-    def sharing_tag_epoch(self, payload: bytes) -> int:
+    def sharing_tag_epoch(self, encoded_dialog: bytes) -> int:
         """Return the epoch of a dialog's sharing tag (its high availability group).
 
         The epoch is a number that changes whenever another node becomes active for the tag.
@@ -188,8 +190,8 @@ class DialogStore:
         return (
             0
             if self.cluster is None
-            else self.cluster.sharing_tag_state_version(
-                read_dialog_string(payload, SHARING_TAG_INDEX)
+            else self.cluster.version_of_sharing_tag(
+                read_dialog_string(encoded_dialog, SHARING_TAG_INDEX)
             )
         )
 
@@ -204,57 +206,57 @@ class DialogStore:
         is_waiting = self.peer_replication_state() != PEERS_IN_SYNC
         return is_waiting and DialogReplicationTimestamps(self.table).is_split_brain(self.wall_ms)
 
-    def encode_with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
-        """Return the modified dialog record `draft` as bytes, with a new version number.
+    def encode_with_new_version(self, mutable_record: bytearray, previous_version: int) -> bytes:
+        """Return the modified dialog record `mutable_record` as bytes, with a new version number.
 
         The version is higher than `previous_version`, so that replication prefers this record to
         older copies. This node is recorded as the last writer.
         """
-        p = draft
+        p = mutable_record
         put_u16(p, OWNER_NODE_OFFSET, self.rules.node_id)
         put_u64(
             p,
             REPLICATION_VERSION_OFFSET,
             self.version_clock.next_version(self.wall_ms, previous_version),
         )
-        return immutable_copy(draft)
+        return immutable_copy(mutable_record)
 
-    def commit_record(self, key: bytes, commit_stamp: int, payload: bytes) -> int:
+    def commit_record(self, key: bytes, cas_token: int, encoded_dialog: bytes) -> int:
         """Write a dialog record, provided that it has not changed since it was read with
-        `commit_stamp`.
+        `cas_token`.
 
-        Return the record's new stamp, 0 if another process changed the record first, or
+        Return the record's new CAS token, 0 if another process changed the record first, or
         `WRITE_FAILED_SENTINEL` on a shared memory error.
         """
-        p = payload
+        p = encoded_dialog
         try:
             if not self.table.commit(
                 key,
-                commit_stamp,
-                payload,
+                cas_token,
+                encoded_dialog,
                 get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET),
-                dialog_counter_increment(p[STATE_OFFSET]),
+                packed_early_and_active_count(p[STATE_OFFSET]),
             ):
                 return 0
         except ShmError as error:
             self.count_commit_error(error)
             return WRITE_FAILED_SENTINEL
-        return self.table.stamp_of_last_written_record
+        return self.table.cas_token_of_last_written_record
 
-    def remove_ended_dialog(self, key: bytes, commit_stamp: int, payload: bytes) -> bool:
+    def remove_ended_dialog(self, key: bytes, cas_token: int, encoded_dialog: bytes) -> bool:
         """Remove an ended dialog's record from the table.
 
         If dialogs are replicated, a tombstone takes its place to tell the other nodes. Return False
         if the record has changed in the meantime.
         """
         if not self.rules.replicated:
-            return self.remove_record(key, commit_stamp)
+            return self.remove_record(key, cas_token)
         return (
             self.commit_record(
                 key,
-                commit_stamp,
+                cas_token,
                 self.encode_with_new_version(
-                    make_dialog_tombstone(payload), dialog_record_version(payload)
+                    make_dialog_tombstone(encoded_dialog), dialog_record_version(encoded_dialog)
                 ),
             )
             > WRITE_FAILED_SENTINEL
@@ -267,14 +269,14 @@ class DialogStore:
         Return False if the dialog still needs processing. True does not guarantee removal, because
         another process may have changed the record in the meantime.
         """
-        payload, commit_stamp = self.read_record(key)
+        payload, cas_token = self.read_record(key)
         if payload is None or payload[STATE_OFFSET] != STATE_DELETED:
             return False
-        if get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS or not self.is_responsible_for(
+        if get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS or not self.is_owned_by_this_node(
             payload
         ):
             return False
-        self.remove_ended_dialog(key, commit_stamp, payload)
+        self.remove_ended_dialog(key, cas_token, payload)
         return True
 
     def queue_commit_retry(self, apply_change: Callable[[], object]) -> None:
@@ -283,7 +285,7 @@ class DialogStore:
         """
         self.commit_retry_queue.append(apply_change)
 
-    def retry_until_replicated(self, apply_change: Callable[[], object]) -> None:
+    def defer_change_until_dialog_arrives(self, apply_change: Callable[[], object]) -> None:
         """Queue the function `apply_change`, which changes a dialog record that this node has not
         yet received from its cluster peer.
 
@@ -310,13 +312,13 @@ class DialogStore:
             if len(self.commit_retry_queue) == queued_count:
                 return
 
-    def remove_record(self, key: bytes, commit_stamp: int) -> bool:
-        """Delete the dialog record under `key`. `commit_stamp` is the change marker that was
+    def remove_record(self, key: bytes, cas_token: int) -> bool:
+        """Delete the dialog record under `key`. `cas_token` is the change marker that was
         returned when the record was read. Return False if the record has changed since, or if the
         write failed.
         """
         try:
-            return self.table.commit(key, commit_stamp, None, 0, 0)
+            return self.table.commit(key, cas_token, None, 0, 0)
         except ShmError as error:
             self.count_commit_error(error)
             return False
@@ -329,19 +331,19 @@ class DialogStore:
         self.counters.add(LOCK_TIMEOUTS if timeout else DIALOG_UPDATES_LOST, 1)
 
 
-def dialog_record_version(payload: bytes) -> int:
+def dialog_record_version(encoded_dialog: bytes) -> int:
     """Return the replication version of an encoded dialog record, which increases with every
     change.
     """
-    return get_u64(payload, REPLICATION_VERSION_OFFSET)
+    return get_u64(encoded_dialog, REPLICATION_VERSION_OFFSET)
 
 
-def is_dialog_long_overdue(payload: bytes, now_s: int) -> bool:
+def is_dialog_abandoned(encoded_dialog: bytes, now_s: int) -> bool:
     """Return True if a dialog should have been ended or removed at least ten minutes ago.
 
     Its node is then assumed to have abandoned it. Overdue keepalive pings do not count.
     """
-    p = payload
+    p = encoded_dialog
     due_at = get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET)
     is_answered = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_AWAITING_ACK
     if is_answered and not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:

@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.outcome_certainty cimport is_outcome_inferred
+from proxy.dialog.outcome_certainty cimport is_answer_or_hang_up_inferred
 from proxy.dialog.record cimport is_record_well_formed
 from proxy.dialog.replica_merge cimport is_dialog_tombstone
 from proxy.dialog.store cimport DialogStore, dialog_record_version
@@ -22,7 +22,7 @@ cdef class DialogSweep:
 
     @cython.locals(dialog=Dialog, payload=bytes, state=int)
     cdef _process_due_dialog(self, bytes key)
-    cdef bint _must_delay_cdr_for_peer(self, bytes payload) except -1
+    cdef bint _must_delay_cdr_for_peer(self, bytes encoded_dialog) except -1
     @cython.locals(
         store=DialogStore, key=bytes, scanned_payload=bytes, version="unsigned long long",
         early_cutoff="unsigned long long", has_capacity=bint,

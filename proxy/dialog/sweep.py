@@ -9,6 +9,12 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.bridge import read_transfer_state
+from proxy.dialog.deferred_messages import (
+    MAX_DIALOG_TABLE_FILL_FRACTION,
+    apply_deferred_message_to_dialog,
+    decode_deferred_message,
+    is_deferred_message_record,
+)
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     CLEANUP_PENDING_FLAGS,
@@ -19,13 +25,7 @@ from proxy.dialog.layout import (
     FLAGS_OFFSET,
     STATE_OFFSET,
 )
-from proxy.dialog.observations import (
-    MAX_DIALOG_TABLE_FILL_FRACTION,
-    apply_unmatched_message,
-    is_unmatched_message_record,
-    read_unmatched_message,
-)
-from proxy.dialog.outcome_certainty import is_outcome_inferred
+from proxy.dialog.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica_merge import is_dialog_tombstone
@@ -87,12 +87,12 @@ class DialogSweep:
         """
         dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
 
-    def on_ended_dialog_timer(self, dialog: Dialog) -> None:
+    def clean_up_ended_dialog(self, dialog: Dialog) -> None:
         """Handle an ended call whose record has been kept long enough; by default, remove the
         record.
         """
         self.dialog_tracker.store.remove_ended_dialog(
-            dialog.key, dialog.commit_stamp, dialog.encoded_record
+            dialog.key, dialog.cas_token, dialog.encoded_record
         )
 
     def send_byes_and_release_media(self, dialog: Dialog) -> None:
@@ -132,7 +132,7 @@ class DialogSweep:
         """Handle the dialog with this key, whose next-check time has passed.
 
         An unanswered call is ended with a setup timeout. Other calls go to
-        `on_ongoing_dialog_timer` or `on_ended_dialog_timer`. A dialog for which another node is
+        `on_ongoing_dialog_timer` or `clean_up_ended_dialog`. A dialog for which another node is
         responsible is skipped.
         """
         dialog = self.dialog_tracker.get_dialog(key)
@@ -143,7 +143,7 @@ class DialogSweep:
         state = payload[STATE_OFFSET]
         if get_u32(payload, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL:
             self._apply_stored_message_to_dialog(dialog)
-        elif not self.dialog_tracker.store.is_responsible_for(payload):
+        elif not self.dialog_tracker.store.is_owned_by_this_node(payload):
             return  # the responsible node advances its deadline
         elif state <= STATE_EARLY and not _needs_worker_to_send_requests(dialog):
             if not self.is_waiting_for_peers:
@@ -153,7 +153,7 @@ class DialogSweep:
         elif state != STATE_DELETED:
             self.on_ongoing_dialog_timer(dialog)
         elif not self._must_delay_cdr_for_peer(payload):
-            self.on_ended_dialog_timer(dialog)
+            self.clean_up_ended_dialog(dialog)
         elif get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS:
             self.send_byes_and_release_media(dialog)
 
@@ -165,9 +165,11 @@ class DialogSweep:
         need it.
         """
         store, key = self.dialog_tracker.store, message_entry.key
-        unmatched = read_unmatched_message(key, message_entry.encoded_record)
+        unmatched = decode_deferred_message(key, message_entry.encoded_record)
         is_applied, ended_dialog = (
-            (True, None) if unmatched is None else apply_unmatched_message(store, unmatched)
+            (True, None)
+            if unmatched is None
+            else apply_deferred_message_to_dialog(store, unmatched)
         )
         if ended_dialog is not None:
             self.send_byes_and_release_media(ended_dialog)
@@ -178,7 +180,7 @@ class DialogSweep:
             self._keys_of_messages_to_retry.add(key)
             return
         self._keys_of_messages_to_retry.discard(key)
-        store.commit_record(key, message_entry.commit_stamp, message_entry.encoded_record)
+        store.commit_record(key, message_entry.cas_token, message_entry.encoded_record)
 
     @property
     def is_waiting_for_peers(self) -> bool:
@@ -192,7 +194,7 @@ class DialogSweep:
             return False
         return not self.is_dialog_table_nearly_full
 
-    def _must_delay_cdr_for_peer(self, payload: bytes) -> bool:
+    def _must_delay_cdr_for_peer(self, encoded_dialog: bytes) -> bool:
         """Return True if an ended call's CDR must wait, because a peer may know more about the
         call.
 
@@ -203,12 +205,12 @@ class DialogSweep:
           receive a retransmission of the failure response.
         - A split brain was seen, so the peer has been handling calls too.
         """
-        is_uncertain = self._has_seen_split_brain or is_outcome_inferred(payload)
+        is_uncertain = self._has_seen_split_brain or is_answer_or_hang_up_inferred(encoded_dialog)
         if not is_uncertain and self._sweeps_since_peer_sync < _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC:
-            is_uncertain = self._peer_sync_times.may_be_ringing_on_peer(
-                payload, self.dialog_tracker.store.rules
+            is_uncertain = self._peer_sync_times.may_peer_consider_call_ringing(
+                encoded_dialog, self.dialog_tracker.store.rules
             )
-        is_finalized = get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+        is_finalized = get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
         return is_uncertain and not is_finalized and self.is_waiting_for_peers
 
     @property
@@ -249,14 +251,14 @@ class DialogSweep:
             if version >= early_cutoff:
                 continue
             is_needed = version >= replicated_version and (
-                is_unmatched_message_record(scanned_payload)
+                is_deferred_message_record(scanned_payload)
                 or self._peer_sync_times.is_call_known_to_peers(scanned_payload)
             )
-            payload, commit_stamp = store.read_record(key)
+            payload, cas_token = store.read_record(key)
             if (
                 not (is_needed and has_capacity)
                 and payload == scanned_payload
-                and store.remove_record(key, commit_stamp)
+                and store.remove_record(key, cas_token)
             ):
                 removed += 1
                 self._keys_of_messages_to_retry.discard(key)
@@ -277,12 +279,12 @@ class DialogSweep:
         try:
             for member, key, did, dialog_hash, joined_at in rows:
                 if not key:
-                    table.free_member_slot_left_by_crash(member)
+                    table.reclaim_slot_leaked_by_crash(member)
                 elif (
                     joined_at + _MIN_AGE_OF_STALE_PROFILE_MEMBER_S <= store.wall
                     and not self.dialog_tracker.is_dialog_live(did, dialog_hash)
                 ):
-                    removed += table.remove_member(key, did, store.wall)
+                    removed += table.remove_dialog_from_profile(key, did, store.wall)
             self.profile_entry_scan_cursor = table.free_empty_entries(
                 self.profile_entry_scan_cursor, PROFILE_ENTRIES_PER_SWEEP, store.wall
             )

@@ -1,8 +1,8 @@
 cimport cython
 
-from proxy.dialog.fields cimport read_extension_field_value
-from proxy.dialog.record cimport read_leg_string, read_dialog_string
-from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
+from proxy.dialog.fields cimport read_optional_field_value
+from proxy.dialog.record cimport read_leg_field, read_dialog_string
+from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_value_by_name
 from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport (
     PARAM_CHARS, contains_text, find_text, slice_bytes, slice_equals, span_param,
@@ -24,22 +24,24 @@ cdef class TopologyHidingState:
 
 
 @cython.locals(hiding_field=bytes)
-cpdef TopologyHidingState read_hiding_state(bytes payload, Py_ssize_t leg_offset)
-cpdef bytes _read_hiding_field(bytes payload)
+cpdef TopologyHidingState read_hiding_state(bytes encoded_dialog, Py_ssize_t leg_offset)
+cpdef bytes _read_hiding_field(bytes encoded_dialog)
 @cython.locals(
     own_routes=bytes, flags=bytes, prefix=bytes, cseq_offset=bytes, shared_fields=bytes, space=int
 )
 cdef TopologyHidingState _parse_hiding_state(
     bytes hiding_field, bytes tag, bytes to_caller, bytes to_callee
 )
-cpdef bint are_server_routes_stored(bytes payload, bytes tag, TopologyHidingState hiding) except -1
+cpdef bint are_own_record_routes_stored(
+    bytes encoded_dialog, bytes tag, TopologyHidingState hiding_state
+) except -1
 @cython.locals(pairs=dict, fields=dict)
-cpdef dict build_hiding_state_fields(
-    bytes tag, TopologyHidingState hiding, bytes call_id, bytes payload
+cpdef dict encode_topology_hiding_state(
+    bytes callee_tag, TopologyHidingState hiding_state, bytes call_id, bytes encoded_dialog
 )
 @cython.locals(route=bytes, hostport=bytes, user=bytes, user_suffix=bytes, end=int)
 cpdef bytes build_topology_hiding_contact(
-    TopologyHidingState hiding, bytes direction, bytes contact, bytes call_info_param=*
+    TopologyHidingState hiding_state, bytes direction, bytes contact, bytes call_info_param=*
 )
 @cython.locals(start=int)
 cpdef bytes find_parameter_value(bytes text, bytes name)

@@ -14,16 +14,16 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.fields import read_extension_field_value
+from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import (
     CALLER_ROUTES_INDEX,
     LEG_OWN_CSEQ_TO_CALLER_OFFSET,
     LEG_ROUTES_INDEX,
     LEG_TAG_INDEX,
 )
-from proxy.dialog.record import find_leg_offset, read_dialog_string, read_leg_string
+from proxy.dialog.record import find_leg_offset, read_dialog_string, read_leg_field
 from proxy.limits.bounds import MAX_DIALOG_LEGS
-from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
+from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name
 from proxy.sip.headers import split_commas
 from proxy.sip.uri import parse_uri
 
@@ -116,111 +116,120 @@ class TopologyHidingState:
         return int((caller_offset if to_callee else callee_offset) or 0)
 
 
-def hiding_state_of_leg(record: DialogRecord, callee: Leg) -> TopologyHidingState | None:
+def topology_hiding_state_of_leg(
+    record: DialogRecord, callee_leg: Leg
+) -> TopologyHidingState | None:
     """Return the topology hiding state of a callee leg, or None if hiding is not used."""
     return _parse_hiding_state(
-        record.topology_hiding, callee.tag, record.caller.route_set, callee.route_set
+        record.topology_hiding, callee_leg.tag, record.caller.route_set, callee_leg.route_set
     )
 
 
-def read_hiding_state(payload: bytes, leg_offset: int) -> TopologyHidingState | None:
+def read_hiding_state(encoded_dialog: bytes, leg_offset: int) -> TopologyHidingState | None:
     """Return a leg's topology hiding state from an encoded record, or None if not used."""
-    hiding_field = _read_hiding_field(payload)
+    hiding_field = _read_hiding_field(encoded_dialog)
     if not hiding_field:
         return None
     route_sets = (
-        read_dialog_string(payload, CALLER_ROUTES_INDEX),
-        read_leg_string(payload, leg_offset, LEG_ROUTES_INDEX),
+        read_dialog_string(encoded_dialog, CALLER_ROUTES_INDEX),
+        read_leg_field(encoded_dialog, leg_offset, LEG_ROUTES_INDEX),
     )
     return _parse_hiding_state(
         hiding_field,
-        read_leg_string(payload, leg_offset, LEG_TAG_INDEX),
+        read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX),
         route_sets[0],
         route_sets[1],
     )
 
 
-def is_dialog_in_b2bua_mode(payload: bytes) -> bool:
+def is_dialog_in_b2bua_mode(encoded_dialog: bytes) -> bool:
     """Return True if an encoded dialog record is in B2BUA mode."""
     return contains_text(
-        (find_pair_value(_read_hiding_field(payload), b"") or b"").partition(b" ")[0], FLAG_B2BUA
+        (find_value_by_name(_read_hiding_field(encoded_dialog), b"") or b"").partition(b" ")[0],
+        FLAG_B2BUA,
     )
 
 
-def _read_hiding_field(payload: bytes) -> bytes:
-    """Return the serialized topology hiding state from the encoded dialog record `payload`.
+def _read_hiding_field(encoded_dialog: bytes) -> bytes:
+    """Return the serialized topology hiding state from the encoded dialog record `encoded_dialog`.
 
     It consists of encoded (callee tag, value) pairs. An empty tag applies to all callees.
     """
-    return read_extension_field_value(payload, b"hidden")
+    return read_optional_field_value(encoded_dialog, b"hidden")
 
 
 def _parse_hiding_state(
     hiding_field: bytes, tag: bytes, to_caller: bytes, to_callee: bytes
 ) -> TopologyHidingState | None:
-    own_routes = find_pair_value(hiding_field, tag)
+    own_routes = find_value_by_name(hiding_field, tag)
     if own_routes is None:
         return None
-    shared_fields = find_pair_value(hiding_field, b"") or b" "
+    shared_fields = find_value_by_name(hiding_field, b"") or b" "
     space = find_text(shared_fields, b" ")
     flags, prefix = (
         (shared_fields, b"") if space < 0 else (shared_fields[:space], shared_fields[space + 1 :])
     )
-    cseq_offset = find_pair_value(hiding_field, tag + _CSEQ_OFFSET_KEY_SUFFIX) or b""
+    cseq_offset = find_value_by_name(hiding_field, tag + _CSEQ_OFFSET_KEY_SUFFIX) or b""
     return TopologyHidingState(flags + cseq_offset, prefix, own_routes, to_caller, to_callee)
 
 
-def hiding_state_after_transfer(hiding: TopologyHidingState) -> TopologyHidingState:
+def topology_hiding_state_after_transfer(hiding_state: TopologyHidingState) -> TopologyHidingState:
     """Return the topology hiding state for a party that had none before a transfer bridged it to a
-    call with the state `hiding`.
+    call with the state `hiding_state`.
 
     The result hides the routes, but does not change the party's Call-ID, tags or CSeq numbers.
     """
     return TopologyHidingState(
         FLAG_HAS_DIALOG_RECORD,
         b"",
-        hiding.server_routes,
-        hiding.routes_to_caller,
-        hiding.routes_to_callee,
+        hiding_state.server_routes,
+        hiding_state.routes_to_caller,
+        hiding_state.routes_to_callee,
     )
 
 
-def are_server_routes_stored(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
-    """Return True if the dialog record `payload` already has `hiding.server_routes` for the callee
-    with the To tag `tag`.
+def are_own_record_routes_stored(
+    encoded_dialog: bytes, tag: bytes, hiding_state: TopologyHidingState
+) -> bool:
+    """Return True if the dialog record `encoded_dialog` already has `hiding_state.server_routes`
+    for the callee with the To tag `tag`.
 
     These routes are this server's own Record-Route entries, which topology hiding removes from
     messages.
     """
-    return find_pair_value(_read_hiding_field(payload), tag) == hiding.server_routes
+    return find_value_by_name(_read_hiding_field(encoded_dialog), tag) == hiding_state.server_routes
 
 
-def build_hiding_state_fields(
-    tag: bytes, hiding: TopologyHidingState, call_id: bytes, payload: bytes
+def encode_topology_hiding_state(
+    callee_tag: bytes, hiding_state: TopologyHidingState, call_id: bytes, encoded_dialog: bytes
 ) -> dict[bytes, bytes]:
-    """Return the named fields to add to the dialog record `payload` to store a callee's topology
-    hiding state.
+    """Return the named fields to add to the dialog record `encoded_dialog` to store a callee's
+    topology hiding state.
 
-    `tag` is the callee's To tag. `call_id` is the masked Call-ID that the callee sees, or empty if
-    there is none to store. The result is empty if the record already has the state for this callee.
+    `callee_tag` is the callee's To tag. `call_id` is the masked Call-ID that the callee sees, or
+    empty if there is none to store. The result is empty if the record already has the state for
+    this callee.
     """
-    if are_server_routes_stored(payload, tag, hiding):
+    if are_own_record_routes_stored(encoded_dialog, callee_tag, hiding_state):
         return {}
-    pairs = {name: value for name, value in decode_pairs(_read_hiding_field(payload))}  # noqa: C416
+    pairs = {name: value for name, value in decode_pairs(_read_hiding_field(encoded_dialog))}  # noqa: C416
     # drop untracked early dialogs so that they cannot fill the record
     if len(pairs) > 2 * MAX_DIALOG_LEGS:
         for name in list(pairs):
-            if find_leg_offset(payload, name.removesuffix(_CSEQ_OFFSET_KEY_SUFFIX)) < 0:
+            if find_leg_offset(encoded_dialog, name.removesuffix(_CSEQ_OFFSET_KEY_SUFFIX)) < 0:
                 del pairs[name]
-    pairs[b""], pairs[tag] = hiding.flags + b" " + hiding.call_id_prefix, hiding.server_routes
+    pairs[b""], pairs[callee_tag] = (
+        hiding_state.flags + b" " + hiding_state.call_id_prefix,
+        hiding_state.server_routes,
+    )
     fields = {b"hidden": encode_pairs([*pairs.items()])}
     if call_id:
         fields[b"call_id"] = call_id
     return fields
 
 
-def build_cseq_offset_fields(
-    payload: bytes, leg_offset: int, first_cseq: int
+def build_fields_for_cseq_renumbering(
+    encoded_dialog: bytes, leg_offset: int, first_cseq: int
 ) -> dict[bytes, bytes]:
     """Return the dialog record fields that store a callee's CSeq offset. B2BUA mode subtracts this
     number from the CSeq of each request that the callee sends.
@@ -228,11 +237,11 @@ def build_cseq_offset_fields(
     The offset makes the callee's first request, with CSeq `first_cseq`, reach the caller as CSeq 1.
     If this server has already sent a request on the callee's behalf, the offset is 0.
     """
-    pairs = dict(decode_pairs(_read_hiding_field(payload)))
-    offset_key = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + _CSEQ_OFFSET_KEY_SUFFIX
+    pairs = dict(decode_pairs(_read_hiding_field(encoded_dialog)))
+    offset_key = read_leg_field(encoded_dialog, leg_offset, LEG_TAG_INDEX) + _CSEQ_OFFSET_KEY_SUFFIX
     if offset_key in pairs:
         return {}
-    is_first = get_u32(payload, leg_offset + LEG_OWN_CSEQ_TO_CALLER_OFFSET) == 0
+    is_first = get_u32(encoded_dialog, leg_offset + LEG_OWN_CSEQ_TO_CALLER_OFFSET) == 0
     return {
         b"hidden": encode_pairs(
             [*pairs.items(), (offset_key, b"/%d" % (first_cseq - 1 if is_first else 0))]
@@ -241,14 +250,17 @@ def build_cseq_offset_fields(
 
 
 def build_topology_hiding_contact(
-    hiding: TopologyHidingState, direction: bytes, contact: bytes, call_info_param: bytes = b""
+    hiding_state: TopologyHidingState,
+    direction: bytes,
+    contact: bytes,
+    call_info_param: bytes = b"",
 ) -> bytes:
     """Build the Contact value that hides a party's real Contact behind this server's address.
 
     `direction` says whether the party is the caller or the callee, and `contact` is its real URI.
     `call_info_param` is the URI parameter that identifies the call if there is no dialog record.
     """
-    route = hiding.server_routes
+    route = hiding_state.server_routes
     if contains_text(route, b","):  # use the address under which the recipient knows this server
         route = split_commas(route)[0 if direction == DIRECTION_TO_CALLER else -1]
     end = find_text(route, b";lr")
@@ -259,12 +271,14 @@ def build_topology_hiding_contact(
     hostport = route[len(b"<sip:") : end]
     user = (
         parse_uri(contact).user
-        if contact and contains_text(hiding.flags, FLAG_KEEP_CONTACT_USER)
+        if contact and contains_text(hiding_state.flags, FLAG_KEEP_CONTACT_USER)
         else b""
     )
-    if call_info_param or not hiding.is_b2bua:
-        call_info_param = (call_info_param or b";did=" + hiding.dialog_id()) + b";th=" + direction
-    if contains_text(hiding.flags, FLAG_PARAMS_IN_CONTACT_USER):
+    if call_info_param or not hiding_state.is_b2bua:
+        call_info_param = (
+            (call_info_param or b";did=" + hiding_state.dialog_id()) + b";th=" + direction
+        )
+    if contains_text(hiding_state.flags, FLAG_PARAMS_IN_CONTACT_USER):
         user_suffix = call_info_param.replace(b";", b".").replace(b"=", b".")
         user, call_info_param = (user + user_suffix).removeprefix(b"."), b""
     return b"<sip:" + (user + b"@" if user else b"") + hostport + call_info_param + b">"

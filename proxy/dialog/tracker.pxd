@@ -11,7 +11,7 @@ from proxy.dialog.record cimport (
 )
 from proxy.dialog.route_set cimport extract_route_set_to_caller, remote_target
 from proxy.dialog.rules cimport DialogTrackingSettings
-from proxy.dialog.transitions cimport storable_sdp
+from proxy.dialog.transitions cimport extract_sdp_to_store
 from proxy.dialog.store cimport DialogStore, dialog_record_version
 from proxy.shm.hash_functions cimport fnv1a, mix64
 from proxy.shm.opensips_hash cimport cluster_wide_dialog_id
@@ -36,42 +36,45 @@ cdef class DialogTracker:
     cdef public object subscriptions
 
     @cython.locals(store=DialogStore, key=bytes, payload=bytes, record=bytes,
-                   commit_stamp="unsigned long long", _=int, branch="unsigned int", did=bytes,
+                   cas_token="unsigned long long", _=int, branch="unsigned int", did=bytes,
                    is_rekeyed=bint, record_key=bytes)
     cpdef Dialog create(self, Message invite, bytes socket, unsigned int flags=*,
-                        unsigned int lifetime=*, bytes source=*, bytes real_address=*,
-                        bytes tag=*, bytes extensions=*)
+                        unsigned int lifetime=*, bytes source=*, bytes nat_address=*,
+                        bytes sharing_tag=*, bytes optional_fields=*)
     @cython.locals(dialog=Dialog)
-    cpdef Dialog match_dialog(self, Message message, bytes did=*)
-    @cython.locals(key=bytes, payload=bytes, commit_stamp="unsigned long long")
-    cpdef Dialog find_dialog_created_by_invite(self, Message message, bytes branch, bytes did=*)
+    cpdef Dialog match_dialog(self, Message message, bytes dialog_id=*)
+    @cython.locals(key=bytes, payload=bytes, cas_token="unsigned long long")
+    cpdef Dialog find_dialog_created_by_invite(
+        self, Message message, bytes branch, bytes dialog_id=*
+    )
     cpdef unsigned int _branch_hash(self, bytes branch, bytes request_uri) except? 0
-    @cython.locals(payload=bytes, commit_stamp="unsigned long long")
+    @cython.locals(payload=bytes, cas_token="unsigned long long")
     cpdef Dialog get_dialog(self, bytes key)
-    @cython.locals(payload=bytes, commit_stamp="unsigned long long")
+    @cython.locals(payload=bytes, cas_token="unsigned long long")
     cpdef bint delete_record_if_corrupt(self, bytes key) except *
     @cython.locals(payload=bytes)
-    cpdef bint is_dialog_live(self, bytes did, unsigned int key_hash) except *
+    cpdef bint is_dialog_live(self, bytes dialog_id, unsigned int key_hash) except *
     @cython.locals(
         store=DialogStore, rules=DialogTrackingSettings, min_version="unsigned long long",
         created_ms="unsigned long long",
     )
     cdef bytes _build_record(
-        self, Message invite, bytes did, bytes old_record, unsigned int branch_hash, bytes socket,
-        unsigned int flags, unsigned int lifetime, bytes source, bytes real_address,
+        self, Message invite, bytes dialog_id, bytes old_record, unsigned int branch_hash,
+        bytes socket,
+        unsigned int flags, unsigned int lifetime, bytes source, bytes nat_address,
         bytes sharing_tag, bytes extensions,
     )
     @cython.locals(key=bytes, leg=Py_ssize_t, dialog=Dialog)
     cdef Dialog _match_leg(self, Message message, bytes caller_tag, bytes callee_tag,
         bint from_caller,
-                        bytes did)
+                        bytes dialog_id)
     @cython.locals(store=DialogStore, is_stored="unsigned long long")
     cdef bint _move_ended_dialog_to_new_key(
-        self, bytes key, bytes payload, unsigned long long commit_stamp
+        self, bytes key, bytes encoded_dialog, unsigned long long cas_token
     ) except *
 
 @cython.locals(p="const unsigned char *")
 cdef bint _is_retransmitted_invite(
-    bytes payload, unsigned int cseq, unsigned int branch_hash
+    bytes encoded_dialog, unsigned int cseq, unsigned int branch_hash
 ) except -1
 cdef bytes _truncate_uri(bytes uri)

@@ -16,6 +16,11 @@ from typing import Any
 import cython
 
 from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_START_FIELD, encode_clock_step
+from proxy.dialog.deferred_messages import (
+    MessageAwaitingDialog,
+    on_unmatched_ack_or_bye,
+    update_dialog_or_defer_message,
+)
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
@@ -33,12 +38,7 @@ from proxy.dialog.layout import (
     STATE_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
-from proxy.dialog.observations import (
-    UnmatchedMessage,
-    apply_or_defer_unmatched_message,
-    on_unmatched_ack_or_bye,
-)
-from proxy.dialog.placeholder import placeholder_dialog
+from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.record import (
     dialog_key,
     find_leg_offset,
@@ -50,7 +50,7 @@ from proxy.dialog.record import (
 from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.dialog.store import DialogStore, dialog_record_version
-from proxy.dialog.transitions import storable_sdp
+from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.errors import PolicyAborted
 from proxy.limits.bounds import MAX_DIALOG_URI_BYTES
 from proxy.limits.counters import CREATED_DIALOGS, DIALOGS_NOT_CREATED_TABLE_FULL
@@ -90,14 +90,14 @@ class DialogTracker:
         flags: int = 0,
         lifetime: int = 0,
         source: bytes = EMPTY_BYTES,
-        real_address: bytes = EMPTY_BYTES,
-        tag: bytes = EMPTY_BYTES,
-        extensions: bytes = EMPTY_BYTES,
+        nat_address: bytes = EMPTY_BYTES,
+        sharing_tag: bytes = EMPTY_BYTES,
+        optional_fields: bytes = EMPTY_BYTES,
     ) -> Dialog | None:
         """Create the dialog record for an initial INVITE; return None if the table is full.
 
-        `source` is the INVITE's source address, `real_address` the caller's real address if it
-        differs from its Contact, and `extensions` the encoded extension fields known so far.
+        `source` is the INVITE's source address, `nat_address` the caller's real address if it
+        differs from its Contact, and `optional_fields` the encoded optional fields known so far.
 
         A retransmission that reaches a replacement worker gets the existing dialog, restarted with
         the same ID if it has failed. Any other INVITE with that Call-ID and tag is a separate call,
@@ -112,7 +112,7 @@ class DialogTracker:
                 seed = mix64(fnv1a(invite.call_id, branch ^ invite.cseq))
                 did = cluster_wide_dialog_id(did, seed & _U32_MASK)
             is_rekeyed = False
-            payload, commit_stamp = store.read_record(key)
+            payload, cas_token = store.read_record(key)
             if payload is not None:
                 if not flags & FLAG_HAS_BRIDGE_STATE and _is_late_retransmission(
                     payload, invite.cseq, branch, store.wall_ms
@@ -120,65 +120,65 @@ class DialogTracker:
                     raise PolicyAborted
                 if _is_retransmitted_invite(payload, invite.cseq, branch):
                     if payload[STATE_OFFSET] != STATE_DELETED:
-                        return make_dialog(store, key, payload, commit_stamp)
+                        return make_dialog(store, key, payload, cas_token)
                     did, flags = read_dialog_id(payload), flags | FLAG_INVITE_REROUTED
                 elif payload[STATE_OFFSET] != STATE_DELETED:
-                    is_rekeyed, commit_stamp = True, 0  # a live call must never be overwritten
+                    is_rekeyed, cas_token = True, 0  # a live call must never be overwritten
                 elif get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITTEN:
                     pass  # a tombstone can be overwritten
-                elif self._move_ended_dialog_to_new_key(key, payload, commit_stamp):
-                    commit_stamp = 0
+                elif self._move_ended_dialog_to_new_key(key, payload, cas_token):
+                    cas_token = 0
                 else:
                     break
             record = self._build_record(
-                invite, did, payload, branch, socket, flags, lifetime, source, real_address, tag,
-                extensions,
+                invite, did, payload, branch, socket, flags, lifetime, source, nat_address,
+                sharing_tag, optional_fields,
             )  # fmt: skip
             record_key = key + b"\0" + format_dialog_id(record) if is_rekeyed else key
-            commit_stamp = store.commit_record(record_key, commit_stamp, record)
-            if commit_stamp > WRITE_FAILED_SENTINEL:
+            cas_token = store.commit_record(record_key, cas_token, record)
+            if cas_token > WRITE_FAILED_SENTINEL:
                 store.counters.add(CREATED_DIALOGS, 1)
-                return make_dialog(store, record_key, record, commit_stamp)
-            if commit_stamp:
+                return make_dialog(store, record_key, record, cas_token)
+            if cas_token:
                 break
         store.counters.add(DIALOGS_NOT_CREATED_TABLE_FULL, 1)
         return None
 
-    def match_dialog(self, message: Message, did: bytes = EMPTY_BYTES) -> Dialog | None:
+    def match_dialog(self, message: Message, dialog_id: bytes = EMPTY_BYTES) -> Dialog | None:
         """Return the dialog and leg that an in-dialog message belongs to, or None.
 
-        If `did` is given, only the dialog with that ID matches.
+        If `dialog_id` is given, only the dialog with that ID matches.
         """
         if not message.to_tag:
             return None
-        dialog = self._match_leg(message, message.from_tag, message.to_tag, True, did)
+        dialog = self._match_leg(message, message.from_tag, message.to_tag, True, dialog_id)
         if dialog is None:
-            dialog = self._match_leg(message, message.to_tag, message.from_tag, False, did)
+            dialog = self._match_leg(message, message.to_tag, message.from_tag, False, dialog_id)
         if dialog is None and self.store.rules.replicated and _is_final_bye_response(message):
             tags = message.from_tag, message.to_tag
-            return placeholder_dialog(self.store, message.call_id, *tags)
+            return make_placeholder_for_unreplicated_dialog(self.store, message.call_id, *tags)
         return dialog
 
     def find_dialog_created_by_invite(
-        self, message: Message, branch: bytes, did: bytes = EMPTY_BYTES
+        self, message: Message, branch: bytes, dialog_id: bytes = EMPTY_BYTES
     ) -> Dialog | None:
         """Return the dialog that an initial INVITE has created, or None.
 
-        `message` is the INVITE or a response to it. The dialog must have the dialog ID `did` or, if
-        `did` is empty, belong to the INVITE with the Via branch `branch`.
+        `message` is the INVITE or a response to it. The dialog must have the dialog ID `dialog_id`
+        or, if `dialog_id` is empty, belong to the INVITE with the Via branch `branch`.
         """
         key = dialog_key(message.call_id, message.from_tag)
-        payload, commit_stamp = self.store.read_record(key)
-        if did and (payload is None or format_dialog_id(payload) != did):
-            key = key + b"\0" + did
-            payload, commit_stamp = self.store.read_record(key)
+        payload, cas_token = self.store.read_record(key)
+        if dialog_id and (payload is None or format_dialog_id(payload) != dialog_id):
+            key = key + b"\0" + dialog_id
+            payload, cas_token = self.store.read_record(key)
         if payload is None or get_u32(payload, INVITE_CSEQ_OFFSET) != message.cseq:
             return None
-        if not did and get_u32(payload, INVITE_BRANCH_HASH_OFFSET) != self._branch_hash(
+        if not dialog_id and get_u32(payload, INVITE_BRANCH_HASH_OFFSET) != self._branch_hash(
             branch, EMPTY_BYTES
         ):
             return None
-        return make_dialog(self.store, key, payload, commit_stamp)
+        return make_dialog(self.store, key, payload, cas_token)
 
     def on_invite_failure_without_dialog(self, response: Message, branch: bytes) -> None:
         """Record a failure response to an INVITE for which this node has no dialog. This is done
@@ -191,8 +191,9 @@ class DialogTracker:
             parties = response.call_id, response.from_tag, EMPTY_BYTES, False, EMPTY_BYTES
             timestamp = store.wall_ms, store.clock_step_ms()
             invite = response.cseq, response.status, self._branch_hash(branch, EMPTY_BYTES)
-            apply_or_defer_unmatched_message(
-                store, UnmatchedMessage(DialogEvent.INVITE_FAILED, *parties, *timestamp, *invite)
+            update_dialog_or_defer_message(
+                store,
+                MessageAwaitingDialog(DialogEvent.INVITE_FAILED, *parties, *timestamp, *invite),
             )
 
     def _branch_hash(self, branch: bytes, request_uri: bytes) -> int:
@@ -208,38 +209,38 @@ class DialogTracker:
 
     def get_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under a key, or None."""
-        payload, commit_stamp = self.store.read_record(key)
-        return None if payload is None else make_dialog(self.store, key, payload, commit_stamp)
+        payload, cas_token = self.store.read_record(key)
+        return None if payload is None else make_dialog(self.store, key, payload, cas_token)
 
     def delete_record_if_corrupt(self, key: bytes) -> bool:
         """Delete the record under a key if it is corrupt; return True if it was deleted."""
-        payload, commit_stamp = self.store.table.read_with_commit_stamp(key)
+        payload, cas_token = self.store.table.read_with_cas_token(key)
         if payload is None or is_record_well_formed(payload):
             return False
-        return self.store.remove_record(key, commit_stamp)
+        return self.store.remove_record(key, cas_token)
 
-    def is_dialog_live(self, did: bytes, key_hash: int) -> bool:
-        """Return True if the dialog with the 16-byte ID `did` exists and has not ended.
+    def is_dialog_live(self, dialog_id: bytes, key_hash: int) -> bool:
+        """Return True if the dialog with the 16-byte ID `dialog_id` exists and has not ended.
 
         `key_hash` is the hash of the dialog's key, which selects the bucket of the dialog table to
         search.
         """
-        for _, payload, _ in self.store.table.bucket_records(key_hash):
-            if read_dialog_id(payload) == did and payload[STATE_OFFSET] != STATE_DELETED:
+        for _, payload, _ in self.store.table.records_in_hash_bucket(key_hash):
+            if read_dialog_id(payload) == dialog_id and payload[STATE_OFFSET] != STATE_DELETED:
                 return True
         return False
 
     def _build_record(
         self,
         invite: Message,
-        did: bytes,
+        dialog_id: bytes,
         old_record: bytes | None,
         branch_hash: int,
         socket: bytes,
         flags: int,
         lifetime: int,
         source: bytes,
-        real_address: bytes,
+        nat_address: bytes,
         sharing_tag: bytes,
         extensions: bytes,
     ) -> bytes:
@@ -255,12 +256,12 @@ class DialogTracker:
         created_ms = store.wall_ms
         if old_record is not None:
             min_version = dialog_record_version(old_record)
-            created_ms = _creation_time_for_replacement(old_record, did, store.wall_ms)
+            created_ms = _creation_time_for_replacement(old_record, dialog_id, store.wall_ms)
         if store.clock_step_ms():
             step = encode_clock_step(store.clock_step_ms())
             extensions += encode_pairs([(CLOCK_ADJUSTMENT_AT_CALL_START_FIELD, step)])
         return new_dialog_record(
-            did,
+            dialog_id,
             store.version_clock.next_version(store.wall_ms, min_version),
             rules.node_id,
             created_ms,
@@ -281,8 +282,8 @@ class DialogTracker:
                 EMPTY_BYTES,
                 EMPTY_BYTES,
                 source,
-                storable_sdp(invite) if flags & FLAG_STORE_CALLER_SDP else EMPTY_BYTES,
-                real_address,
+                extract_sdp_to_store(invite) if flags & FLAG_STORE_CALLER_SDP else EMPTY_BYTES,
+                nat_address,
                 EMPTY_BYTES,
                 EMPTY_BYTES,
                 extensions,
@@ -295,12 +296,12 @@ class DialogTracker:
         caller_tag: bytes,
         callee_tag: bytes,
         from_caller: bool,
-        did: bytes,
+        dialog_id: bytes,
     ) -> Dialog | None:
         key = dialog_key(message.call_id, caller_tag)
         dialog = self.get_dialog(key)
-        if did and (dialog is None or dialog.did != did):
-            dialog = self.get_dialog(key + b"\0" + did)
+        if dialog_id and (dialog is None or dialog.did != dialog_id):
+            dialog = self.get_dialog(key + b"\0" + dialog_id)
         if dialog is None:
             return None
         leg = find_leg_offset(dialog.encoded_record, callee_tag)
@@ -310,7 +311,9 @@ class DialogTracker:
         dialog.from_caller = from_caller
         return dialog
 
-    def _move_ended_dialog_to_new_key(self, key: bytes, payload: bytes, commit_stamp: int) -> bool:
+    def _move_ended_dialog_to_new_key(
+        self, key: bytes, encoded_dialog: bytes, cas_token: int
+    ) -> bool:
         """Move an ended dialog to another table key, so that a retried INVITE can use its key.
 
         A caller retries with the same Call-ID and tag after a 407, for example (RFC 3261 §8.1.3.5).
@@ -321,26 +324,28 @@ class DialogTracker:
         lost.
         """
         store = self.store
-        is_stored = store.commit_record(key + b"\0" + format_dialog_id(payload), 0, payload)
-        return is_stored != WRITE_FAILED_SENTINEL and store.remove_record(key, commit_stamp)
+        is_stored = store.commit_record(
+            key + b"\0" + format_dialog_id(encoded_dialog), 0, encoded_dialog
+        )
+        return is_stored != WRITE_FAILED_SENTINEL and store.remove_record(key, cas_token)
 
 
-def _creation_time_for_replacement(old_record: bytes, did: bytes, now_ms: int) -> int:
+def _creation_time_for_replacement(old_record: bytes, dialog_id: bytes, now_ms: int) -> int:
     """Return the creation time in ms for a dialog record that replaces `old_record`. A dialog that
-    keeps its ID `did` also keeps its creation time. A dialog with a new ID gets the current time,
-    but at least 1 ms more than the old record's.
+    keeps its ID `dialog_id` also keeps its creation time. A dialog with a new ID gets the current
+    time, but at least 1 ms more than the old record's.
     """
     created_ms = get_u64(old_record, CREATED_MS_OFFSET)
-    return created_ms if read_dialog_id(old_record) == did else max(created_ms + 1, now_ms)
+    return created_ms if read_dialog_id(old_record) == dialog_id else max(created_ms + 1, now_ms)
 
 
-def _is_retransmitted_invite(payload: bytes, cseq: int, branch_hash: int) -> bool:
+def _is_retransmitted_invite(encoded_dialog: bytes, cseq: int, branch_hash: int) -> bool:
     """Return True if an INVITE is a retransmission of the INVITE that created a dialog record.
 
     A confirmed dialog never matches, because a caller that has sent the ACK does not retransmit. An
     ended dialog matches only if it was never answered and the writing of its CDR has not begun.
     """
-    p = payload
+    p = encoded_dialog
     if (
         get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash
         or get_u32(p, INVITE_CSEQ_OFFSET) != cseq
@@ -356,13 +361,15 @@ def _is_retransmitted_invite(payload: bytes, cseq: int, branch_hash: int) -> boo
     )
 
 
-def _is_late_retransmission(payload: bytes, cseq: int, branch_hash: int, now_ms: int) -> bool:
+def _is_late_retransmission(
+    encoded_dialog: bytes, cseq: int, branch_hash: int, now_ms: int
+) -> bool:
     """Return True for a late INVITE retransmission of a recently answered or cancelled call.
 
     Normally the INVITE's server transaction absorbs such a retransmission (RFC 6026 §7.1). This
     check is needed because the worker or node that had the transaction may have crashed.
     """
-    p = payload
+    p = encoded_dialog
     if (
         get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash
         or get_u32(p, INVITE_CSEQ_OFFSET) != cseq

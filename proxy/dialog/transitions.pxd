@@ -1,9 +1,10 @@
 cimport cython
 
 from proxy.dialog.record cimport (
-    end_all_legs, find_leg_offset, mutable_copy_with_added_leg, read_leg_string, read_dialog_string,
-    copy_with_added_leg, copy_with_leg_string,
-    copy_with_dialog_string,
+    end_all_legs, find_leg_offset, mutable_copy_with_added_leg, read_leg_field,
+    read_dialog_string,
+    copy_with_added_leg, replace_leg_field,
+    replace_dialog_field,
 )
 from proxy.dialog.route_set cimport has_contact_uri, extract_route_set_to_callee, remote_target
 from proxy.dialog.store cimport DialogStore
@@ -45,59 +46,66 @@ cdef class CalleeResponse:
     cdef int dialog_leg_flags
 
 @cython.locals(data=bytes, text=bytes, start=int, end=int, is_sdp_only=bint)
-cpdef bytes storable_sdp(Message message)
+cpdef bytes extract_sdp_to_store(Message message)
 @cython.locals(min_remaining_s="long long")
-cpdef bint is_setup_timeout_recently_reset(bytes payload, DialogStore store) except *
+cpdef bint was_call_setup_timer_restarted_recently(bytes record, DialogStore store) except *
 @cython.locals(p="const unsigned char *", state=int, next_state=int, tag=bytes, leg=Py_ssize_t,
                draft=bytearray, response=Message)
-cpdef bytearray copy_updated_for_1xx(
-    bytes payload, DialogStore store, bytes did, CalleeResponse callee
+cpdef bytearray apply_1xx_to_dialog(
+    bytes record, DialogStore store, bytes dialog_id, CalleeResponse callee
 )
 @cython.locals(p="const unsigned char *", leg=Py_ssize_t, contact=bytes, routes=bytes, event=int,
                draft=bytearray, to=int, cseq="unsigned int", tag=bytes, response=Message,
                address=bytes, socket=bytes, destination=bytes)
-cpdef bytearray copy_updated_for_2xx(bytes payload, DialogStore store, bytes did,
+cpdef bytearray apply_2xx_to_dialog(bytes record, DialogStore store, bytes dialog_id,
         CalleeResponse callee,
-                              bint cancelled)
-cdef bytes _leg_contact(bytes payload, Py_ssize_t leg_offset)
+                              bint is_cancelled)
+cdef bytes _leg_contact(bytes record, Py_ssize_t leg_offset)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t)
-cdef Py_ssize_t _find_reusable_leg(bytes payload) except -2
+cdef Py_ssize_t _find_reusable_leg(bytes record) except -2
 @cython.locals(p="unsigned char *", timeout_at="long long", flags="unsigned int")
-cdef _mark_answered(bytearray draft, DialogStore store, int status, bint cancelled)
+cdef _mark_answered(bytearray mutable_record, DialogStore store, int status, bint is_cancelled)
 @cython.locals(
     p="const unsigned char *", q="unsigned char *", offset=Py_ssize_t, ends_dialog=bint,
     draft=bytearray, reason=int, has_higher_cseq=bint, is_successful=bint,
     ended_ms="unsigned long long", state=int, is_first_bye=bint,
 )
-cpdef bytearray copy_updated_for_bye_response(bytes payload, DialogStore store,
+cpdef bytearray apply_bye_response_to_dialog(bytes record, DialogStore store,
         Py_ssize_t leg_offset,
     bint from_caller,
                           unsigned int cseq, int status, unsigned long long bye_received_ms,
-                          bint cancelled)
+                          bint is_cancelled)
 @cython.locals(p="const unsigned char *", draft=bytearray, bye_ms="unsigned long long")
-cpdef bytearray copy_updated_for_ack(
-    bytes payload, DialogStore store, Py_ssize_t leg_offset, bint has_missed_2xx, bint cancelled
+cpdef bytearray apply_ack_to_dialog(
+    bytes record, DialogStore store, Py_ssize_t leg_offset, bint has_missed_2xx,
+    bint is_cancelled
 )
 cpdef bint is_bye_successful(int status) except -1
 @cython.locals(
     p="unsigned char *", flags="unsigned int", due_at="long long", answered_at="long long",
     interval="long long",
 )
-cpdef schedule_dialog_check_before_expiry(bytearray draft, DialogStore store)
+cpdef schedule_next_dialog_timer(bytearray mutable_record, DialogStore store)
 @cython.locals(p="const unsigned char *")
 cdef bint _bye_implies_missed_2xx(
-    bytes payload, DialogStore store, Py_ssize_t leg_offset, bint from_caller
+    bytes record, DialogStore store, Py_ssize_t leg_offset, bint from_caller
 ) except *
 @cython.locals(p="const unsigned char *", draft=bytearray)
-cpdef bytes copy_updated_for_missed_2xx(bytes payload, DialogStore store, Py_ssize_t leg_offset,
-                             unsigned long long wall_ms, bint is_inferred)
+cpdef bytes mark_leg_answered_without_2xx(
+    bytes record, DialogStore store, Py_ssize_t leg_offset, unsigned long long wall_ms,
+    bint is_inferred
+)
 @cython.locals(p="unsigned char *", pending_flags="unsigned int")
-cpdef mark_dialog_ended(bytearray draft, DialogStore store, int reason, unsigned long long ended_ms,
-            bint cancelled)
-cpdef bytes copy_with_remote_target(
-    bytes payload, Py_ssize_t leg_offset, bint is_caller, bytes contact, bytes real_address
+cpdef mark_dialog_ended(
+    bytearray mutable_record, DialogStore store, int reason, unsigned long long ended_ms,
+    bint is_cancelled
+)
+cpdef bytes replace_remote_target(
+    bytes record, Py_ssize_t leg_offset, bint is_caller, bytes contact, bytes nat_address
 )
 @cython.locals(field=int, value=bytes)
-cpdef bytes copy_with_rewritten_uris(bytes payload, bytes contact, bytes from_uri, bytes to_uri)
+cpdef bytes copy_with_rewritten_uris(
+    bytes record, bytes contact, bytes from_uri, bytes to_uri
+)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, count=int)
-cdef int _count_confirmed_legs(bytearray payload) except -1
+cdef int _count_confirmed_legs(bytearray record) except -1

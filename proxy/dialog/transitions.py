@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, read_clock_step
+from proxy.dialog.clock_steps import (
+    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    read_system_clock_jump_ms,
+)
 from proxy.dialog.deadlines import (
     ACK_TIMEOUT_S,
     BYE_RECHECK_INTERVAL_S,
@@ -63,13 +66,13 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.record import (
     copy_with_added_leg,
-    copy_with_dialog_string,
-    copy_with_leg_string,
     end_all_legs,
     find_leg_offset,
     mutable_copy_with_added_leg,
     read_dialog_string,
-    read_leg_string,
+    read_leg_field,
+    replace_dialog_field,
+    replace_leg_field,
 )
 from proxy.dialog.route_set import extract_route_set_to_callee, has_contact_uri, remote_target
 from proxy.dialog.states import (
@@ -77,7 +80,7 @@ from proxy.dialog.states import (
     DialogEvent,
     DialogState,
     EndReason,
-    flatten_transitions,
+    transition_table_as_bytes,
 )
 from proxy.dialog.store import DialogStore
 from proxy.limits.bounds import MAX_DIALOG_LEGS, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_URI_BYTES
@@ -96,7 +99,7 @@ if not cython.compiled:
         put_u64,
     )
 
-_TRANSITION_TABLE = flatten_transitions()
+_TRANSITION_TABLE = transition_table_as_bytes()
 STATE_EARLY = int(DialogState.EARLY)
 STATE_AWAITING_ACK = int(DialogState.CONFIRMED_NA)
 STATE_CONFIRMED = int(DialogState.CONFIRMED)
@@ -145,7 +148,7 @@ class CalleeResponse:
         self.dialog_leg_flags = dialog_leg_flags
 
 
-def storable_sdp(message: Message) -> bytes:
+def extract_sdp_to_store(message: Message) -> bytes:
     """Return a message's SDP, or empty bytes if it has none or it is too long to store."""
     start, end = message.body_start, message.body_end
     if start == end:
@@ -156,38 +159,38 @@ def storable_sdp(message: Message) -> bytes:
     return text if len(text) <= MAX_DIALOG_SDP_BYTES else EMPTY_BYTES
 
 
-def is_setup_timeout_recently_reset(payload: bytes, store: DialogStore) -> bool:
+def was_call_setup_timer_restarted_recently(record: bytes, store: DialogStore) -> bool:
     """Return True if an unanswered call's setup timeout was restarted within the last minute.
 
     The record then needs no write just to show that the call is still being handled.
     """
     min_remaining_s = store.rules.setup_timeout_s - _SETUP_TIMEOUT_RESET_INTERVAL_S
-    return get_u32(payload, NEXT_TIMER_CHECK_AT_S_OFFSET) > store.wall + min_remaining_s
+    return get_u32(record, NEXT_TIMER_CHECK_AT_S_OFFSET) > store.wall + min_remaining_s
 
 
-def copy_updated_for_1xx(
-    payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse
+def apply_1xx_to_dialog(
+    record: bytes, store: DialogStore, dialog_id: bytes, callee: CalleeResponse
 ) -> bytearray | None:
-    """Return a copy of the encoded dialog record `payload`, updated for a callee's provisional
-    response to the INVITE. Return None if nothing changes.
+    """Return a copy of the encoded dialog record, updated for a callee's
+    provisional response to the INVITE. Return None if nothing changes.
     """
-    p = payload
+    p = record
     response = callee.response
     state = p[STATE_OFFSET]
     next_state = _TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_INVITE_1XX]
     tag = response.to_tag
     if not next_state:
         return None
-    leg = find_leg_offset(payload, tag) if tag else -1
+    leg = find_leg_offset(record, tag) if tag else -1
     if leg < 0 and tag and p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
         draft = mutable_copy_with_added_leg(
-            payload,
+            record,
             STATE_EARLY,
             get_u32(p, INVITE_CSEQ_OFFSET),
             0,
             tag,
             callee.contact or remote_target(response),
-            extract_route_set_to_callee(response, did),
+            extract_route_set_to_callee(response, dialog_id),
             callee.local_socket_address,
             callee.branch_destination,
             callee.public_address_behind_nat,
@@ -197,29 +200,29 @@ def copy_updated_for_1xx(
         )
     # the callee had rejected the call and is called again
     elif leg >= 0 and p[leg + LEG_STATE_OFFSET] == STATE_DELETED:
-        draft = mutable_copy(payload)
+        draft = mutable_copy(record)
         draft[leg + LEG_STATE_OFFSET] = STATE_EARLY
-    elif next_state == state and is_setup_timeout_recently_reset(payload, store):
+    elif next_state == state and was_call_setup_timer_restarted_recently(record, store):
         return None
     else:
-        draft = mutable_copy(payload)
+        draft = mutable_copy(record)
     draft[STATE_OFFSET] = next_state
     put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, store.wall + store.rules.setup_timeout_s)
     return draft
 
 
-def copy_updated_for_2xx(
-    payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse, cancelled: bool
+def apply_2xx_to_dialog(
+    record: bytes, store: DialogStore, dialog_id: bytes, callee: CalleeResponse, is_cancelled: bool
 ) -> bytearray | None:
-    """Return a copy of the dialog record `payload` updated for a callee's 2xx to the INVITE, or
-    None if nothing changes. `did` is the dialog ID. `cancelled` is True after a CANCEL."""
-    p = payload
+    """Return a copy of the dialog record updated for a callee's 2xx to the INVITE, or None if
+    nothing changes. `is_cancelled` is True after a CANCEL."""
+    p = record
     response, contact, address = callee.response, callee.contact, callee.public_address_behind_nat
     socket, destination = callee.local_socket_address, callee.branch_destination
-    leg = find_leg_offset(payload, response.to_tag)
-    if not contact and not (leg >= 0 and has_contact_uri(response, _leg_contact(payload, leg))):
+    leg = find_leg_offset(record, response.to_tag)
+    if not contact and not (leg >= 0 and has_contact_uri(response, _leg_contact(record, leg))):
         contact = remote_target(response)
-    routes, event = extract_route_set_to_callee(response, did), EVENT_INVITE_2XX
+    routes, event = extract_route_set_to_callee(response, dialog_id), EVENT_INVITE_2XX
     if get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:  # the dialog can no longer be revived
         return None
     if leg >= 0:
@@ -229,20 +232,20 @@ def copy_updated_for_2xx(
             return None  # a retransmission, possibly crossing the BYE
         if not _TRANSITION_TABLE[p[leg + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
             return None
-        if contact and _leg_contact(payload, leg) != contact:
-            payload = copy_with_leg_string(payload, leg, LEG_CONTACT_INDEX, contact)
-        if read_leg_string(payload, leg, LEG_ROUTES_INDEX) != routes:
-            payload = copy_with_leg_string(payload, leg, LEG_ROUTES_INDEX, routes)
-        if address and read_leg_string(payload, leg, LEG_NAT_ADDRESS_INDEX) != address:
-            payload = copy_with_leg_string(payload, leg, LEG_NAT_ADDRESS_INDEX, address)
+        if contact and _leg_contact(record, leg) != contact:
+            record = replace_leg_field(record, leg, LEG_CONTACT_INDEX, contact)
+        if read_leg_field(record, leg, LEG_ROUTES_INDEX) != routes:
+            record = replace_leg_field(record, leg, LEG_ROUTES_INDEX, routes)
+        if address and read_leg_field(record, leg, LEG_NAT_ADDRESS_INDEX) != address:
+            record = replace_leg_field(record, leg, LEG_NAT_ADDRESS_INDEX, address)
     elif p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
         leg = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
         cseq, tag = get_u32(p, INVITE_CSEQ_OFFSET), response.to_tag
-        payload = copy_with_added_leg(
-            payload, STATE_AWAITING_ACK, cseq, 0, tag, contact, routes, socket, destination, address
+        record = copy_with_added_leg(
+            record, STATE_AWAITING_ACK, cseq, 0, tag, contact, routes, socket, destination, address
         )
     else:
-        leg = _find_reusable_leg(payload)
+        leg = _find_reusable_leg(record)
         if leg < 0:
             return None
         for field, text in (
@@ -253,47 +256,49 @@ def copy_updated_for_2xx(
             (LEG_DESTINATION_INDEX, destination),
             (LEG_NAT_ADDRESS_INDEX, address),
         ):
-            payload = copy_with_leg_string(payload, leg, field, text)
+            record = replace_leg_field(record, leg, field, text)
     if callee.dialog_leg_flags & LEG_FLAG_STORE_SDP:
-        payload = copy_with_leg_string(payload, leg, LEG_SDP_INDEX, storable_sdp(response))
-    draft = mutable_copy(payload)
+        record = replace_leg_field(record, leg, LEG_SDP_INDEX, extract_sdp_to_store(response))
+    draft = mutable_copy(record)
     draft[leg + LEG_STATE_OFFSET] = STATE_AWAITING_ACK
     draft[leg + LEG_FLAGS_OFFSET] |= callee.dialog_leg_flags
     put_u64(draft, leg + LEG_ANSWERED_MS_OFFSET, store.wall_ms)
     if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + event]:
-        _mark_answered(draft, store, response.status, cancelled)
+        _mark_answered(draft, store, response.status, is_cancelled)
     if event == EVENT_INVITE_2XX_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
-        return copy_updated_for_bye_response(
-            immutable_copy(draft), store, leg, True, 0, STATUS_OK, store.wall_ms, cancelled
+        return apply_bye_response_to_dialog(
+            immutable_copy(draft), store, leg, True, 0, STATUS_OK, store.wall_ms, is_cancelled
         )
     return draft
 
 
-def _leg_contact(payload: bytes, leg_offset: int) -> bytes:
+def _leg_contact(record: bytes, leg_offset: int) -> bytes:
     """Return the stored remote target of a callee leg."""
-    return read_leg_string(payload, leg_offset, LEG_CONTACT_INDEX)
+    return read_leg_field(record, leg_offset, LEG_CONTACT_INDEX)
 
 
-def _find_reusable_leg(payload: bytes) -> int:
+def _find_reusable_leg(record: bytes) -> int:
     """Return the offset of an unanswered callee leg that may be overwritten, or -1 if none.
 
     A 2xx uses it when the dialog record has no room for another leg. Otherwise a callee could
     create many early dialogs and then answer without being tracked or billed.
     """
-    p = payload
+    p = record
     offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES - LEG_HEADER_BYTES
     while offset >= RECORD_HEADER_BYTES and get_u64(p, offset + LEG_ANSWERED_MS_OFFSET):
         offset -= LEG_HEADER_BYTES
     return offset if offset >= RECORD_HEADER_BYTES else -1
 
 
-def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled: bool) -> None:
-    """Mark the dialog record `draft` as answered after the first 2xx, and start the timer for the
-    maximum call duration.
+def _mark_answered(
+    mutable_record: bytearray, store: DialogStore, status: int, is_cancelled: bool
+) -> None:
+    """Mark the dialog record `mutable_record` as answered after the first 2xx, and start the timer
+    for the maximum call duration.
     """
-    p = draft
-    draft[STATE_OFFSET] = STATE_AWAITING_ACK
+    p = mutable_record
+    mutable_record[STATE_OFFSET] = STATE_AWAITING_ACK
     timeout_at = store.wall + get_u32(p, LIFETIME_S_OFFSET)
     put_u64(p, ANSWERED_MS_OFFSET, store.wall_ms)
     put_u64(p, ENDED_MS_OFFSET, 0)
@@ -306,26 +311,28 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
         ENDED_ONLY_BY_TIMEOUT_FLAGS | FLAG_ANSWER_INFERRED_FROM_BYE
     )
     put_u32(
-        p, FLAGS_OFFSET, flags | FLAG_CANCEL_CROSSED_2XX | FLAG_CANCELLED if cancelled else flags
+        p, FLAGS_OFFSET, flags | FLAG_CANCEL_CROSSED_2XX | FLAG_CANCELLED if is_cancelled else flags
     )
-    schedule_dialog_check_before_expiry(draft, store)
+    schedule_next_dialog_timer(mutable_record, store)
 
 
-def schedule_dialog_check_before_expiry(draft: bytearray, store: DialogStore) -> None:
+def schedule_next_dialog_timer(mutable_record: bytearray, store: DialogStore) -> None:
     """Set the time of a dialog's next timer check, if the periodic scan of the dialog table must
     handle the dialog before its lifetime expires.
 
     An earlier check is needed if the dialog has keepalive pings or another timer. It is also needed
-    if the dialog must be ended because a CANCEL has crossed its 2xx. The record `draft` is changed
-    in place.
+    if the dialog must be ended because a CANCEL has crossed its 2xx. The record `mutable_record` is
+    changed in place.
     """
-    p = draft
+    p = mutable_record
     flags = get_u32(p, FLAGS_OFFSET) & FLAGS_NEEDING_CHECK_BEFORE_EXPIRY
     if not flags:
         return
     intervals = store.rules.timer_settings
     if flags & ~OPTIONS_PING_FLAGS:
-        due_at = next_check_time(decode_dialog_record(b"", bytes(draft)), store.wall, intervals)
+        due_at = next_check_time(
+            decode_dialog_record(b"", bytes(mutable_record)), store.wall, intervals
+        )
     else:
         answered_at = get_u64(p, ANSWERED_MS_OFFSET) // 1000
         interval = intervals.options_ping_interval_s
@@ -335,29 +342,29 @@ def schedule_dialog_check_before_expiry(draft: bytearray, store: DialogStore) ->
     put_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET, due_at)
 
 
-def copy_updated_for_ack(
-    payload: bytes, store: DialogStore, leg_offset: int, has_missed_2xx: bool, cancelled: bool
+def apply_ack_to_dialog(
+    record: bytes, store: DialogStore, leg_offset: int, has_missed_2xx: bool, is_cancelled: bool
 ) -> bytearray | None:
-    """Return a copy of the encoded dialog record `payload`, updated for the ACK of a 2xx. Return
-    None if nothing changes.
+    """Return a copy of the encoded dialog record, updated for the ACK of a 2xx.
+    Return None if nothing changes.
 
     `has_missed_2xx` is True if the leg counts as answered only because of this ACK.
     """
-    p = payload
+    p = record
     if not _TRANSITION_TABLE[p[leg_offset + LEG_STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
         return None
     # the BYE was applied first
     if has_missed_2xx and p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
         bye_ms = get_u64(p, leg_offset + LEG_ENDED_MS_OFFSET) or store.wall_ms
-        return copy_updated_for_bye_response(
-            payload, store, leg_offset, True, 0, STATUS_OK, bye_ms, cancelled
+        return apply_bye_response_to_dialog(
+            record, store, leg_offset, True, 0, STATUS_OK, bye_ms, is_cancelled
         )
-    draft = mutable_copy(payload)
+    draft = mutable_copy(record)
     draft[leg_offset + LEG_STATE_OFFSET] = STATE_CONFIRMED
     if _TRANSITION_TABLE[p[STATE_OFFSET] * DIALOG_EVENT_COUNT + EVENT_ACK]:
         draft[STATE_OFFSET] = STATE_CONFIRMED
         put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, get_u32(p, TIMEOUT_AT_S_OFFSET))
-        schedule_dialog_check_before_expiry(draft, store)
+        schedule_next_dialog_timer(draft, store)
     return draft
 
 
@@ -366,15 +373,15 @@ def is_bye_successful(status: int) -> bool:
     return status < 300 or status in _DIALOG_ENDING_STATUSES
 
 
-def copy_updated_for_bye_response(
-    payload: bytes,
+def apply_bye_response_to_dialog(
+    record: bytes,
     store: DialogStore,
     leg_offset: int,
     from_caller: bool,
     cseq: int,
     status: int,
     bye_received_ms: int,
-    cancelled: bool,
+    is_cancelled: bool,
 ) -> bytearray | None:
     """Return the record updated for a BYE's final response, or None if nothing changes.
 
@@ -386,9 +393,9 @@ def copy_updated_for_bye_response(
     if leg_offset < 0:
         return None
     is_successful = is_bye_successful(status)
-    if is_successful and _bye_implies_missed_2xx(payload, store, leg_offset, from_caller):
-        payload = copy_updated_for_missed_2xx(payload, store, leg_offset, bye_received_ms, True)
-    p = payload
+    if is_successful and _bye_implies_missed_2xx(record, store, leg_offset, from_caller):
+        record = mark_leg_answered_without_2xx(record, store, leg_offset, bye_received_ms, True)
+    p = record
     offset = leg_offset + (LEG_CALLER_CSEQ_OFFSET if from_caller else LEG_CALLEE_CSEQ_OFFSET)
     has_higher_cseq = cseq > get_u32(p, offset)
     state = p[leg_offset + LEG_STATE_OFFSET]
@@ -396,7 +403,7 @@ def copy_updated_for_bye_response(
     is_first_bye = is_successful and (p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN) == 0
     if not ends_dialog and not has_higher_cseq and not is_first_bye:
         return None
-    draft = mutable_copy(payload)
+    draft = mutable_copy(record)
     q = draft
     if has_higher_cseq:
         put_u32(q, offset, cseq)
@@ -409,15 +416,15 @@ def copy_updated_for_bye_response(
     if ends_dialog:
         reason = _END_REASON_CALLER_BYE if from_caller else _END_REASON_CALLEE_BYE
         ended_ms = max(bye_received_ms, get_u64(p, leg_offset + LEG_ANSWERED_MS_OFFSET))
-        if ended_ms > bye_received_ms and store.clock_step_ms() != read_clock_step(
-            payload, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+        if ended_ms > bye_received_ms and store.clock_step_ms() != read_system_clock_jump_ms(
+            record, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
         ):
             ended_ms = bye_received_ms  # the clock was set back; the duration is corrected for that
         draft[leg_offset + LEG_STATE_OFFSET] = STATE_DELETED
         put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, ended_ms)
         put_u16(q, leg_offset + LEG_END_REASON_OFFSET, reason)
         if not _count_confirmed_legs(draft):
-            mark_dialog_ended(draft, store, reason, ended_ms, cancelled)
+            mark_dialog_ended(draft, store, reason, ended_ms, is_cancelled)
             # a peer may have received the response
             if status == STATUS_REQUEST_TIMEOUT and store.rules.replicated:
                 put_u32(q, FLAGS_OFFSET, get_u32(q, FLAGS_OFFSET) | FLAG_END_INFERRED_FROM_TIMEOUT)
@@ -428,7 +435,7 @@ def copy_updated_for_bye_response(
 
 
 def _bye_implies_missed_2xx(
-    payload: bytes, store: DialogStore, leg_offset: int, from_caller: bool
+    record: bytes, store: DialogStore, leg_offset: int, from_caller: bool
 ) -> bool:
     """Return True if a BYE shows that the call was answered although no 2xx is recorded.
 
@@ -437,14 +444,14 @@ def _bye_implies_missed_2xx(
     also send BYE to end an early dialog. The caller's BYE therefore counts only if another node
     wrote the record last.
     """
-    p = payload
+    p = record
     if p[leg_offset + LEG_STATE_OFFSET] != STATE_EARLY:
         return False
     return not from_caller or get_u16(p, OWNER_NODE_OFFSET) != store.rules.node_id
 
 
-def copy_updated_for_missed_2xx(
-    payload: bytes, store: DialogStore, leg_offset: int, wall_ms: int, is_inferred: bool
+def mark_leg_answered_without_2xx(
+    record: bytes, store: DialogStore, leg_offset: int, wall_ms: int, is_inferred: bool
 ) -> bytes:
     """Return a copy of a dialog record with one callee leg marked as answered at `wall_ms`, which
     is the arrival time of the ACK or of a later request.
@@ -453,8 +460,8 @@ def copy_updated_for_missed_2xx(
     time of the ACK is a good answer time, because the ACK follows the 2xx at once. Set
     `is_inferred` if `wall_ms` is the time of a later request, such as the BYE.
     """
-    p = payload
-    draft = mutable_copy(payload)
+    p = record
+    draft = mutable_copy(record)
     draft[leg_offset + LEG_STATE_OFFSET] = STATE_AWAITING_ACK
     if store.rules.replicated:
         draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_FLAG_2XX_MISSED
@@ -470,13 +477,13 @@ def copy_updated_for_missed_2xx(
 
 
 def mark_dialog_ended(
-    draft: bytearray, store: DialogStore, reason: int, ended_ms: int, cancelled: bool
+    mutable_record: bytearray, store: DialogStore, reason: int, ended_ms: int, is_cancelled: bool
 ) -> None:
-    """Mark a call and all its legs as ended in the writable dialog record `draft`. The record stays
-    in the table for a while, so that late messages still match it.
+    """Mark a call and all its legs as ended in the writable dialog record `mutable_record`. The
+    record stays in the table for a while, so that late messages still match it.
     """
-    p = draft
-    end_all_legs(draft, reason, ended_ms)
+    p = mutable_record
+    end_all_legs(mutable_record, reason, ended_ms)
     pending_flags = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS
     put_u32(
         p,
@@ -484,34 +491,34 @@ def mark_dialog_ended(
         store.wall
         + (BYE_RECHECK_INTERVAL_S if pending_flags else store.rules.ended_dialog_retention_s),
     )
-    if cancelled:
+    if is_cancelled:
         put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | FLAG_CANCELLED)
 
 
-def copy_with_remote_target(
-    payload: bytes, leg_offset: int, is_caller: bool, contact: bytes, real_address: bytes
+def replace_remote_target(
+    record: bytes, leg_offset: int, is_caller: bool, contact: bytes, nat_address: bytes
 ) -> bytes:
     """Return a copy of an encoded dialog record with a new remote target (`contact`) for the
-    caller, or for the callee at `leg_offset`. `real_address` is that party's public address if it
+    caller, or for the callee at `leg_offset`. `nat_address` is that party's public address if it
     is behind NAT.
     """
     if not contact:
-        return payload
+        return record
     if is_caller:
-        if read_dialog_string(payload, CALLER_CONTACT_INDEX) != contact:
-            payload = copy_with_dialog_string(payload, CALLER_CONTACT_INDEX, contact)
-        if read_dialog_string(payload, CALLER_NAT_ADDRESS_INDEX) != real_address:
-            payload = copy_with_dialog_string(payload, CALLER_NAT_ADDRESS_INDEX, real_address)
-        return payload
-    if read_leg_string(payload, leg_offset, LEG_CONTACT_INDEX) != contact:
-        payload = copy_with_leg_string(payload, leg_offset, LEG_CONTACT_INDEX, contact)
-    if read_leg_string(payload, leg_offset, LEG_NAT_ADDRESS_INDEX) != real_address:
-        payload = copy_with_leg_string(payload, leg_offset, LEG_NAT_ADDRESS_INDEX, real_address)
-    return payload
+        if read_dialog_string(record, CALLER_CONTACT_INDEX) != contact:
+            record = replace_dialog_field(record, CALLER_CONTACT_INDEX, contact)
+        if read_dialog_string(record, CALLER_NAT_ADDRESS_INDEX) != nat_address:
+            record = replace_dialog_field(record, CALLER_NAT_ADDRESS_INDEX, nat_address)
+        return record
+    if read_leg_field(record, leg_offset, LEG_CONTACT_INDEX) != contact:
+        record = replace_leg_field(record, leg_offset, LEG_CONTACT_INDEX, contact)
+    if read_leg_field(record, leg_offset, LEG_NAT_ADDRESS_INDEX) != nat_address:
+        record = replace_leg_field(record, leg_offset, LEG_NAT_ADDRESS_INDEX, nat_address)
+    return record
 
 
 def copy_with_rewritten_uris(
-    payload: bytes, contact: bytes, from_uri: bytes, to_uri: bytes
+    record: bytes, contact: bytes, from_uri: bytes, to_uri: bytes
 ) -> bytes:
     """Return a copy of an encoded dialog record that stores the Contact, From and To URIs as they
     were rewritten in the forwarded INVITE. An empty argument means that the URI was not rewritten.
@@ -524,15 +531,15 @@ def copy_with_rewritten_uris(
         if (
             value
             and len(value) <= MAX_DIALOG_URI_BYTES
-            and read_dialog_string(payload, field) != value
+            and read_dialog_string(record, field) != value
         ):
-            payload = copy_with_dialog_string(payload, field, value)
-    return payload
+            record = replace_dialog_field(record, field, value)
+    return record
 
 
-def _count_confirmed_legs(payload: bytearray) -> int:
+def _count_confirmed_legs(record: bytearray) -> int:
     """Return the number of callee legs that are answered and have not ended."""
-    p = payload
+    p = record
     count = 0
     offset = RECORD_HEADER_BYTES
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:

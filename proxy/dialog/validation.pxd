@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.record cimport read_leg_string, read_dialog_string
+from proxy.dialog.record cimport read_leg_field, read_dialog_string
 from proxy.shm.packed cimport get_u32
 from proxy.sip.headers cimport parse_name_addr, split_commas
 from proxy.sip.message cimport Message

@@ -15,7 +15,7 @@ from proxy.dialog.layout import (
     LEG_CONTACT_INDEX,
     LEG_ROUTES_INDEX,
 )
-from proxy.dialog.record import read_dialog_string, read_leg_string
+from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.errors import BadMessage
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
@@ -38,7 +38,7 @@ class Validity(IntEnum):
 def contact_of_request_recipient(dialog: Dialog) -> bytes:
     """Return the stored Contact of the party to which the current in-dialog request is going."""
     if dialog.from_caller:
-        return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_CONTACT_INDEX)
+        return read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_CONTACT_INDEX)
     return read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX)
 
 
@@ -47,7 +47,7 @@ def remote_target_and_route_set(dialog: Dialog) -> tuple[bytes, list[bytes]]:
     going.
     """
     if dialog.from_caller:
-        routes = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_ROUTES_INDEX)
+        routes = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_ROUTES_INDEX)
     else:
         routes = read_dialog_string(dialog.encoded_record, CALLER_ROUTES_INDEX)
     return contact_of_request_recipient(dialog), split_commas(routes)

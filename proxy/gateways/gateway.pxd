@@ -21,7 +21,7 @@ cdef class Gateway:
     cdef readonly bytes address
 
     @cython.locals(target=Target)
-    cpdef Target build_target(self, bytes request_uri, bytes user, bint keeps_number=*)
+    cpdef Target build_target(self, bytes request_uri, bytes user, bint skip_strip_and_prefix=*)
 
 
 cdef class GatewaySet:

@@ -70,13 +70,13 @@ class GatewayEntry(NamedTuple):
     def resource_limits(self) -> dict[bytes, int]:
         """The gateway's concurrent call limit for each load_balancer resource, such as transcoding.
 
-        Each key combines the gateway's name and the resource (see `gateway_dialog_profile_value`).
+        Each key combines the gateway's name and the resource (see `gateway_call_counter_key`).
         The result is empty if the `resource` field specifies no limit (`name=limit`).
         """
         if "=" not in self.resource:
             return {}
         return {
-            gateway_dialog_profile_value(self.name, item).encode(): limit
+            gateway_call_counter_key(self.name, item).encode(): limit
             for item, limit in self.call_limits_by_resource.items()
         }
 
@@ -95,7 +95,7 @@ class GatewayEntry(NamedTuple):
         return tuple(self)[:_FIELD_COUNT_IN_OLD_VERSIONS]
 
     @property
-    def extension_fields(self) -> dict[str, Any]:
+    def non_empty_optional_fields(self) -> dict[str, Any]:
         """The non-empty fields that earlier sipherd versions do not know, as a dict by name."""
         pairs = zip(
             self._fields[_FIELD_COUNT_IN_OLD_VERSIONS:],
@@ -139,7 +139,7 @@ class Gateway:
     def __repr__(self) -> str:
         return f"<Gateway {self.name} {self.uri.decode('ascii', 'replace')}>"
 
-    def build_target_with_same_uri(self, request_uri: bytes) -> Target:
+    def build_target_keeping_request_uri(self, request_uri: bytes) -> Target:
         """Return a target that sends a request to this gateway without changing its Request-URI."""
         target: Target = target_for(request_uri)
         target.received = self.address
@@ -147,11 +147,13 @@ class Gateway:
         target.our_name = self.advertised_hostport
         return target
 
-    def build_target(self, request_uri: bytes, user: bytes, keeps_number: bool = False) -> Target:
+    def build_target(
+        self, request_uri: bytes, user: bytes, skip_strip_and_prefix: bool = False
+    ) -> Target:
         """Return the target for sending a request for the number `user` to this gateway.
 
-        The gateway's `strip` and `prefix` settings are applied to the number, unless `keeps_number`
-        is set.
+        The gateway's `strip` and `prefix` settings are applied to the number, unless
+        `skip_strip_and_prefix` is set.
         """
         if self.fixed_request_uri_user:
             target = target_for(b"sip:" + self.fixed_request_uri_user + b"@" + self.address)
@@ -159,7 +161,7 @@ class Gateway:
             target = target_for(request_uri)
             target.received = self.address
         else:
-            if not keeps_number:
+            if not skip_strip_and_prefix:
                 user = self.prefix + user[self.strip :]
             target = target_for(b"sip:" + (user + b"@" if user else b"") + self.address)
         target.socket = self.socket
@@ -167,12 +169,13 @@ class Gateway:
         return target
 
 
-def gateway_dialog_profile_value(name: str, resource: str) -> str:
+def gateway_call_counter_key(name: str, load_balancer_resource: str) -> str:
     """Return the dialog profile value under which calls to a gateway are counted.
 
-    It is the gateway's name, followed by the load_balancer `resource` if one is given.
+    It is the gateway's name, followed by the load_balancer `load_balancer_resource` if one is
+    given.
     """
-    return f"{name} {resource}" if resource else name
+    return f"{name} {load_balancer_resource}" if load_balancer_resource else name
 
 
 def _uri_host_port_params(uri: bytes) -> bytes:

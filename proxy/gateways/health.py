@@ -90,7 +90,7 @@ def suspend_gateway(table: GatewayTable, row: int, seconds: int, wall_ms: int) -
     table.write_u64(row, PAUSED_UNTIL_FIELD, wall_ms + 1_000 * min(seconds, _MAX_RETRY_AFTER_S))
 
 
-def record_trial_call(table: GatewayTable, row: int, wall_ms: int) -> None:
+def postpone_next_probe_call(table: GatewayTable, row: int, wall_ms: int) -> None:
     """Record that a call is being sent to a gateway, to limit test calls while it is down.
 
     A gateway that is down gets one real call per interval as a test. This postpones its next test

@@ -47,7 +47,7 @@ class RouteTable:
     def create_table_file(
         path: str | None,
         rules: Mapping[tuple[int, bytes], bytes],
-        recurrence_count: int,
+        time_condition_count: int,
         extra_data: bytes,
     ) -> RouteTable:
         """Create the shared file that holds the prefix routing rules, and return it as a table.
@@ -55,14 +55,14 @@ class RouteTable:
         Args:
             path: The file to create, or None to use anonymous memory.
             rules: The encoded rules by (routing group, number prefix).
-            recurrence_count: The number of time windows that the rules refer to. All start as
+            time_condition_count: The number of time windows that the rules refer to. All start as
                 active.
             extra_data: Opaque bytes to store in the file; `encoded_metadata` returns them.
         """
         count = 8
         while count < 2 * len(rules):
             count *= 2
-        slots_at = _TIME_WINDOW_FLAGS_OFFSET + (4 * recurrence_count + 7) // 8 * 8
+        slots_at = _TIME_WINDOW_FLAGS_OFFSET + (4 * time_condition_count + 7) // 8 * 8
         records_at = slots_at + 8 * count
         text_at = records_at
         for (group, prefix), value in rules.items():
@@ -71,7 +71,7 @@ class RouteTable:
             )
         size = text_at + len(extra_data) + 8
         arena = Arena.anonymous(size) if path is None else Arena.create(path, size)
-        for number in range(recurrence_count):
+        for number in range(time_condition_count):
             arena.put_u32(_TIME_WINDOW_FLAGS_OFFSET + 4 * number, 1)
         slots = array("Q", bytes(8 * count))
         offset = records_at
@@ -90,8 +90,16 @@ class RouteTable:
         arena.put(slots_at, slots.tobytes())
         arena.put(text_at, extra_data)
         mask = sum([1 << length for length in lengths])
-        geometry = (recurrence_count, count, slots_at, records_at, text_at, len(extra_data), mask)
-        layout.write_header(arena, _SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION, geometry)
+        geometry = (
+            time_condition_count,
+            count,
+            slots_at,
+            records_at,
+            text_at,
+            len(extra_data),
+            mask,
+        )
+        layout.write_file_header(arena, _SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION, geometry)
         return RouteTable(arena)
 
     @property

@@ -3,7 +3,7 @@ cimport cython
 from proxy.gateways.gateway cimport Gateway
 from proxy.sip.address cimport Address
 
-cdef class GatewaySourceIndex:
+cdef class GatewaysBySourceAddress:
     cdef dict _gateways_by_host, _addresses_by_gateway
     cdef object _networks
     cdef bint _has_networks

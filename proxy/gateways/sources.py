@@ -64,7 +64,7 @@ class _GatewayNetworkIndex:
         return (on_socket or matches)[0] if matches else None
 
 
-class GatewaySourceIndex:
+class GatewaysBySourceAddress:
     """An index that identifies the gateway that sent a request by its source address.
 
     It covers each gateway's resolved addresses and the networks in its `sources` setting.

@@ -36,10 +36,10 @@ cdef class LoadShedder:
     cdef double smoothed_load_by_kind[6]
     cpdef apply_settings(self, object rules)
     cpdef observe_queue_delay(self, double oldest_age_s, double queue_delay_s, double now)
-    cpdef update_stale_message_cutoffs(
+    cpdef update_max_queueing_age(
         self, double oldest_age_s, double queue_delay_s, long long now_ns
     )
-    cpdef classify_message_age(self, long long received_ns)
+    cpdef check_queueing_delay(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
     cpdef _update_shed_fraction(self, double now)
     @cython.locals(reject_budget=double, drop_fraction=double)

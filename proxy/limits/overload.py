@@ -169,7 +169,7 @@ class LoadShedder:
             or oldest_age_s > self.max_message_age_s
         )
 
-    def update_stale_message_cutoffs(
+    def update_max_queueing_age(
         self, oldest_age_s: float, queue_delay_s: float, now_ns: int
     ) -> None:
         """Compute the arrival times before which queued messages count as too old to be served.
@@ -193,7 +193,7 @@ class LoadShedder:
                 _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s * 1e9
             )
 
-    def classify_message_age(self, received_ns: int) -> None:
+    def check_queueing_delay(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.
 
         This sets `is_message_too_old_to_serve`, and also `is_message_too_old_for_503` if the

@@ -54,7 +54,7 @@ def run_pid_step(
     )
 
 
-def pid_state_from_drop_rate(gains: PidGains, drop_rate: int) -> PidControllerState:
+def controller_state_from_drop_rate(gains: PidGains, drop_rate: int) -> PidControllerState:
     """Return the PID controller state that produces `drop_rate`.
 
     The controller uses it to continue smoothly after a process restart.

@@ -2,12 +2,12 @@ cimport cython
 
 from proxy.registrar.record cimport (
     binding_count,
-    binding_text_fields_end_offset,
+    offset_after_binding_strings,
     read_binding_text_field,
-    binding_text_field_offset,
+    offset_of_binding_string,
 )
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
-from proxy.shm.named_values cimport encode_pairs, decode_pairs, count_valid_pairs
+from proxy.shm.named_values cimport encode_pairs, decode_pairs, validate_and_count_name_value_pairs
 
 cdef int CSEQ_OFFSET, EXPIRES_OFFSET, FLAGS_OFFSET, STRING_LENGTHS_OFFSET, ALLOWED_METHODS_OFFSET
 cdef int MODIFIED_TIME_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET
@@ -40,7 +40,7 @@ cdef class Binding:
     cdef public unsigned short flags, origin_node
     cdef public int q
     cdef public bint is_unresponsive
-    cdef public dict extension_fields
+    cdef public dict optional_fields
 
     cpdef bint is_live(self, unsigned int now)
 

@@ -35,15 +35,15 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.record import (
     binding_count,
-    binding_text_field_offset,
-    binding_text_fields_end_offset,
+    offset_after_binding_strings,
+    offset_of_binding_string,
     read_binding_text_field,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
-    from proxy.shm.named_values import count_valid_pairs
+    from proxy.shm.named_values import validate_and_count_name_value_pairs
 
 _MAX_BINDINGS_PER_RECORD = 255  # the count is stored in one byte
 _MAX_STRING_BYTES = 0xFFFF
@@ -87,7 +87,7 @@ class Binding:
         self.flags = 0
         self.origin_node = 0
         self.is_unresponsive = False  # it does not respond to NAT pings
-        self.extension_fields: dict[bytes, bytes] = {}  # extension fields by name (layout.py)
+        self.optional_fields: dict[bytes, bytes] = {}  # optional fields by name (layout.py)
 
     def is_live(self, now: int) -> bool:
         """Return True if the binding has not expired at `now`."""
@@ -137,10 +137,10 @@ def _decode_binding(payload: bytes, offset: int) -> Binding:
     binding.instance = read_binding_text_field(payload, offset, SIP_INSTANCE_STRING_INDEX)
     binding.user_agent = read_binding_text_field(payload, offset, USER_AGENT_STRING_INDEX)
     binding.sharing_tag = read_binding_text_field(payload, offset, SHARING_TAG_STRING_INDEX)
-    start = binding_text_field_offset(p, offset, BINDING_STRING_COUNT)
-    end = binding_text_fields_end_offset(payload, offset)
-    if end > start and count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) >= 0:
-        binding.extension_fields = dict(decode_pairs(payload[start:end]))
+    start = offset_of_binding_string(p, offset, BINDING_STRING_COUNT)
+    end = offset_after_binding_strings(payload, offset)
+    if end > start and validate_and_count_name_value_pairs(payload, start, end, 0xFF, 0xFFFF) >= 0:
+        binding.optional_fields = dict(decode_pairs(payload[start:end]))
     return binding
 
 
@@ -198,8 +198,8 @@ def _encode_binding(
         string_parts.append(text)
         field += 2
         record_size += length
-    if binding.extension_fields:
-        extensions = encode_pairs(sorted(binding.extension_fields.items()))
+    if binding.optional_fields:
+        extensions = encode_pairs(sorted(binding.optional_fields.items()))
         string_parts.append(extensions)
         record_size += len(extensions)
     return record_size

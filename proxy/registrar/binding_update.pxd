@@ -3,7 +3,7 @@ cimport cython
 from proxy.registrar.binding cimport Binding
 from proxy.registrar.registration cimport ParsedRegister, validate_contact, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules
-from proxy.registrar.tombstones cimport make_wildcard_binding_list
+from proxy.registrar.tombstones cimport make_bindings_for_wildcard_contact
 from proxy.sip.headers cimport ContactValue
 from proxy.sip.uri cimport Uri, parse_uri, uri_equal
 

@@ -13,7 +13,7 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.push import find_push_binding, set_push_token
 from proxy.registrar.registration import ParsedRegister, contact_reg_id, validate_contact
-from proxy.registrar.tombstones import make_wildcard_binding_list
+from proxy.registrar.tombstones import make_bindings_for_wildcard_contact
 from proxy.sip.headers import ContactValue
 from proxy.sip.uri import Uri, parse_uri, uri_equal
 
@@ -50,7 +50,7 @@ class BindingUpdate:
         return bool(self.changed_bindings) or self.removed_count > 0
 
     @property
-    def history_event_kind(self) -> int:
+    def event_type_for_history(self) -> int:
         """The type of event that this REGISTER adds to the registration history.
 
         It is 1 if a contact was added, 2 if a contact changed its address, 3 if a contact was
@@ -80,7 +80,7 @@ def compute_binding_update(
         update.removed_count = len(live_bindings)
         update.bindings = []
         if registration.registrar_rules.replicated:
-            update.removals_of_unknown_contacts = make_wildcard_binding_list()
+            update.removals_of_unknown_contacts = make_bindings_for_wildcard_contact()
         return update
     for contact in registration.contacts:
         _apply_register_contact(update, contact, registration)
@@ -122,7 +122,7 @@ def _apply_register_contact(
         return
     if binding is None:
         binding = Binding(contact.uri)
-        binding.extension_fields[REGISTERED_SINCE_FIELD] = b"%d" % registration.now_s
+        binding.optional_fields[REGISTERED_SINCE_FIELD] = b"%d" % registration.now_s
         update.bindings.append(binding)
         update.added_count += 1
     elif binding.received != registration.received_address or binding.contact != contact.uri:
@@ -276,10 +276,10 @@ def _update_binding(binding: Binding, contact: ContactValue, registration: Parse
     binding.is_unresponsive = False
     binding.sharing_tag = rules.tag
     if hosts := registration.source_hosts_for_fraud_check(contact):
-        binding.extension_fields[REGISTERED_FROM_HOSTS_FIELD] = hosts
+        binding.optional_fields[REGISTERED_FROM_HOSTS_FIELD] = hosts
     else:
-        binding.extension_fields.pop(REGISTERED_FROM_HOSTS_FIELD, None)
-    if registration.push_tokens or PUSH_TOKEN_FIELD in binding.extension_fields:
+        binding.optional_fields.pop(REGISTERED_FROM_HOSTS_FIELD, None)
+    if registration.push_tokens or PUSH_TOKEN_FIELD in binding.optional_fields:
         set_push_token(binding, registration.push_tokens.get(contact.uri, b""))
     if registration.received_address:
         binding.flags |= FLAG_BEHIND_NAT

@@ -18,7 +18,7 @@ cdef class Domains:
     cdef bytes _find_domain_by_inexact_match(self, bytes host)
     cpdef bint _is_local_subdomain(self, bytes host) except *
     cpdef bytes aor_key_for_uri(self, Uri uri)
-    cpdef list fallback_aors(self, Uri uri)
+    cpdef list alternative_aor_keys(self, Uri uri)
 
 
 cpdef bint is_ip_address(bytes host) except -1

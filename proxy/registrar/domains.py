@@ -120,7 +120,7 @@ class Domains:
         domain = self.local_domain_for_host(uri.host) or self.domain_for_foreign_users
         return aor_key(uri, domain)
 
-    def fallback_aors(self, uri: Uri) -> list[bytes]:
+    def alternative_aor_keys(self, uri: Uri) -> list[bytes]:
         """Return the other AoRs under which to look for a user if `uri` has no binding.
 
         These are the AoR key in the format of sipherd 0.1.0, and the same user in each of

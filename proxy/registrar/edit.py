@@ -10,9 +10,9 @@ from proxy.registrar.push import set_push_token
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstones import (
     binding_key,
-    bindings_with_tombstones,
+    combine_bindings_and_tombstones,
     make_binding_tombstones,
-    make_wildcard_binding_list,
+    make_bindings_for_wildcard_contact,
 )
 from proxy.shm.table import SharedHashTable
 from proxy.versions.hlc import HybridClock
@@ -33,7 +33,7 @@ class LocationEditor:
     def add_binding(self, aor: bytes, binding: Binding, now: int, now_ms: int) -> None:
         """Add a binding to an AoR, replacing any binding with the same contact."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, commit_stamp = self._read_bindings(aor)
+            stored, cas_token = self._read_bindings(aor)
             live = [old for old in stored if old.is_live(now)]
             bindings = [old for old in live if old.contact != binding.contact]
             binding.replication_version = self._next_version(stored, now_ms)
@@ -41,7 +41,7 @@ class LocationEditor:
             replaced = [old for old in live if old.contact == binding.contact]
             if self._commit(
                 aor,
-                commit_stamp,
+                cas_token,
                 stored,
                 [*bindings, binding],
                 replaced,
@@ -51,23 +51,27 @@ class LocationEditor:
         raise LockTimeout(f"the record of {aor!r} is changing too fast to add a binding")
 
     def remove_contact(
-        self, aor: bytes, contact: bytes, now: int, now_ms: int, received: bytes | None = None
+        self, aor: bytes, contact: bytes, now: int, now_ms: int, source_address: bytes | None = None
     ) -> bool:
         """Remove an AoR's bindings with this contact; return False if there is none.
 
-        If `received` is given, remove only the binding with that source address.
+        If `source_address` is given, remove only the binding with that source address.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, commit_stamp = self._read_bindings(aor)
+            stored, cas_token = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
-            bindings = [binding for binding in live if _matches_contact(binding, contact, received)]
+            bindings = [
+                binding for binding in live if _matches_contact(binding, contact, source_address)
+            ]
             if not bindings:
                 return False
             remaining = [
-                binding for binding in live if not _matches_contact(binding, contact, received)
+                binding
+                for binding in live
+                if not _matches_contact(binding, contact, source_address)
             ]
             if self._commit(
-                aor, commit_stamp, stored, remaining, bindings, self._next_version(stored, now_ms)
+                aor, cas_token, stored, remaining, bindings, self._next_version(stored, now_ms)
             ):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
@@ -86,7 +90,7 @@ class LocationEditor:
         the AoR has no such binding.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, commit_stamp = self._read_bindings(aor)
+            stored, cas_token = self._read_bindings(aor)
             version = self._next_version(stored, now_ms)
             is_found = False
             for binding in stored:
@@ -101,7 +105,7 @@ class LocationEditor:
                     )
             if not is_found:
                 return False
-            if commit_bindings(self.table, aor, commit_stamp, stored):
+            if commit_bindings(self.table, aor, cas_token, stored):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to mark a binding")
 
@@ -113,9 +117,9 @@ class LocationEditor:
         """
         latest_expiry = now_ms // 1_000 + self.registrar_rules.max_expires
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, commit_stamp = self._read_bindings(aor)
+            stored, cas_token = self._read_bindings(aor)
             bindings = [
-                item for item in stored if item.extension_fields.get(PUSH_TOKEN_FIELD) == token
+                item for item in stored if item.optional_fields.get(PUSH_TOKEN_FIELD) == token
             ]
             version = self._next_version(stored, now_ms)
             for item in bindings:
@@ -124,19 +128,21 @@ class LocationEditor:
                     min(item.expires_at, latest_expiry),
                     version,
                 )
-            if not bindings or commit_bindings(self.table, aor, commit_stamp, stored):
+            if not bindings or commit_bindings(self.table, aor, cas_token, stored):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to forget a token")
 
     def remove_aor(self, aor: bytes, now_ms: int) -> bool:
         """Remove all bindings of an AoR; return False if it has none on this node."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, commit_stamp = self._read_bindings(aor)
+            stored, cas_token = self._read_bindings(aor)
             bindings = [binding for binding in stored if not binding.flags & TOMBSTONE_FLAG]
-            if commit_stamp == 0 or (stored and not bindings):
+            if cas_token == 0 or (stored and not bindings):
                 return False
             version = self._next_version(stored, now_ms)
-            if self._commit(aor, commit_stamp, stored, [], make_wildcard_binding_list(), version):
+            if self._commit(
+                aor, cas_token, stored, [], make_bindings_for_wildcard_contact(), version
+            ):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
@@ -158,12 +164,12 @@ class LocationEditor:
                 max_bindings, sum(item.is_live(now) for item in decode_bindings(source))
             )
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            stored, commit_stamp = self._read_bindings(aor)
+            stored, cas_token = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
             bindings = sorted(live, key=_retention_rank, reverse=True)[max_bindings:]
             remaining = [binding for binding in live if binding not in bindings]
             if not bindings or self._commit(
-                aor, commit_stamp, stored, remaining, bindings, self._next_version(stored, now_ms)
+                aor, cas_token, stored, remaining, bindings, self._next_version(stored, now_ms)
             ):
                 return len(bindings)
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
@@ -181,11 +187,11 @@ class LocationEditor:
         self.remove_aor(old_aor, now_ms)
 
     def _read_bindings(self, aor: bytes) -> tuple[list[Binding], int]:
-        payload, commit_stamp = self.table.read_with_commit_stamp(aor)
+        payload, cas_token = self.table.read_with_cas_token(aor)
         try:
-            return ([] if payload is None else decode_bindings(payload)), commit_stamp
+            return ([] if payload is None else decode_bindings(payload)), cas_token
         except CorruptRecord:
-            return [], commit_stamp  # a corrupt record is overwritten
+            return [], cas_token  # a corrupt record is overwritten
 
     def _next_version(self, stored_bindings: list[Binding], now_ms: int) -> int:
         return self.clock.next_version(
@@ -195,7 +201,7 @@ class LocationEditor:
     def _commit(
         self,
         aor: bytes,
-        commit_stamp: int,
+        cas_token: int,
         stored: list[Binding],
         remaining: list[Binding],
         removed: list[Binding],
@@ -203,13 +209,13 @@ class LocationEditor:
     ) -> bool:
         if self.registrar_rules.replicated:
             now = (version >> 16) // 1_000
-            remaining = bindings_with_tombstones(
+            remaining = combine_bindings_and_tombstones(
                 remaining,
                 stored,
                 make_binding_tombstones(removed, now, self.registrar_rules.node),
                 version,
             )
-        return commit_bindings(self.table, aor, commit_stamp, remaining)
+        return commit_bindings(self.table, aor, cas_token, remaining)
 
 
 def _retention_rank(binding: Binding) -> tuple[bool, int, int, int, bytes]:

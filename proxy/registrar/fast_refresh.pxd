@@ -12,7 +12,7 @@ from proxy.versions.hlc cimport HybridClock
 
 
 @cython.final
-cdef class FastRefresh:
+cdef class RegisterRefreshFastPath:
     cdef readonly bytes aor  # AoR of the last refresh
     cdef public int commit_conflict_count  # commits lost to another process, not yet counted
     cdef Domains domains  # the object from which `domain` was cached

@@ -1,8 +1,8 @@
 """Fast path for a registration refresh, in one pass over the datagram and the stored record.
 
-Nearly every REGISTER only extends a phone's single binding. `FastRefresh.try_refresh` compares the
-datagram with the record in place and writes the new times. In any other case it gives up without
-changing anything, and the general code in save.py handles the request.
+Nearly every REGISTER only extends a phone's single binding. `RegisterRefreshFastPath.try_refresh`
+compares the datagram with the record in place and writes the new times. In any other case it gives
+up without changing anything, and the general code in save.py handles the request.
 """
 
 cimport cython
@@ -112,7 +112,7 @@ cdef inline bint uses_source_address(Message message, Address source) noexcept:
 
 
 @cython.final
-cdef class FastRefresh:
+cdef class RegisterRefreshFastPath:
     def __init__(self):
         self.aor = self.domain = self.allow = b""
         self.domain_by_host = {}
@@ -132,7 +132,7 @@ cdef class FastRefresh:
         cdef int index = message._first_line_by_header_id[CONTACT] - 1
         cdef long long requested = rules.default_expires
         cdef long long expires
-        cdef unsigned long long commit_stamp
+        cdef unsigned long long cas_token
         cdef unsigned int methods
         cdef bytes key, payload, record
         cdef bint uses_source = uses_source_address(message, source)
@@ -173,7 +173,7 @@ cdef class FastRefresh:
         payload = table.read(key)
         if payload is None:
             return None
-        commit_stamp = table.stamp_of_last_read_record
+        cas_token = table.cas_token_of_last_read_record
         stored = payload
         if (
             PyBytes_GET_SIZE(payload) < HEADER_BYTES + BINDING_BYTES
@@ -196,7 +196,7 @@ cdef class FastRefresh:
             message.cseq, <unsigned int>now, methods, q, <unsigned int>rules.node
         )
         put_call_id(record, message.call_id)
-        if not table.commit(key, commit_stamp, record, expires, 1):
+        if not table.commit(key, cas_token, record, expires, 1):
             self.commit_conflict_count += 1
             return None  # another process committed first
         self.aor = key

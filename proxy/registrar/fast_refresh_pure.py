@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class FastRefresh:
+class RegisterRefreshFastPath:
     """The pure Python stand-in for the compiled REGISTER refresh fast path; it handles nothing."""
 
     aor = b""

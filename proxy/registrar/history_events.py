@@ -24,7 +24,7 @@ class RegistrationEventLogger:
     def log_change(self, kind: int, registration: ParsedRegister) -> None:
         """Add an event to the registration history for a REGISTER that changes a binding. `kind`
         says whether a contact is added, changes its address or is removed (see
-        `BindingUpdate.history_event_kind`).
+        `BindingUpdate.event_type_for_history`).
         """
         if self.history_writer.is_event_history_enabled:
             source, user_agent = registration.source.hostport, registration.user_agent

@@ -11,7 +11,7 @@ All integers are little-endian.
         38  u16 lengths of: contact, received, path, socket, Call-ID, instance,
             user agent, sharing tag
         54  u16 1 while the contact does not respond to NAT pings
-    …   each binding's strings in that order, followed by its extension fields
+    …   each binding's strings in that order, followed by its optional fields
         (proxy/shm/named_values.py), which version 0.1.0 ignores
 """
 
@@ -58,7 +58,7 @@ WILDCARD_CONTACT: Final = b"*"  # contact of a tombstone for all older bindings 
 EXPIRY_TIME_OF_TOMBSTONES: Final = 1  # expiry time of a tombstone, so that it never looks live
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 
-# Extension fields. A new one needs only a name here and code that sets it.
+# Optional fields. A new one needs only a name here and code that sets it.
 # Unix time since which the contact has been registered without interruption
 REGISTERED_SINCE_FIELD: Final = b"since"
 PUSH_TOKEN_FIELD: Final = b"push"  # push token: provider, param and prid (push.py)

@@ -2,14 +2,14 @@ cimport cython
 
 from proxy.shm.table cimport SharedHashTable
 from proxy.registrar.binding cimport LocationErrorCounts
-from proxy.shm.named_values cimport count_valid_pairs
+from proxy.shm.named_values cimport validate_and_count_name_value_pairs
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.registrar.record cimport (
     binding_count,
-    binding_text_fields_end_offset,
+    offset_after_binding_strings,
     is_binding_live,
     read_binding_text_field,
-    binding_text_field_offset,
+    offset_of_binding_string,
 )
 
 cdef int FLAGS_OFFSET, ALLOWED_METHODS_OFFSET, ORIGIN_NODE_OFFSET, Q_VALUE_OFFSET, REG_ID_OFFSET
@@ -57,7 +57,7 @@ cdef list _one_flow_per_phone(list targets)
 @cython.locals(target=Target, q="unsigned int")
 cdef Target _target_from_binding(bytes payload, Py_ssize_t offset, unsigned int methods)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t)
-cpdef bytes read_register_source_hosts(bytes payload, Py_ssize_t offset)
+cpdef bytes read_source_hosts_of_binding(bytes payload, Py_ssize_t offset)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_sips(bytes uri) except -1
 cpdef bint has_tls_transport(bytes address) except -1

@@ -29,9 +29,9 @@ from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD_BIT
 from proxy.registrar.push import PUSH_CONTACT_URI_SUFFIX, PushRecipient, read_binding_push_data
 from proxy.registrar.record import (
     binding_count,
-    binding_text_field_offset,
-    binding_text_fields_end_offset,
     is_binding_live,
+    offset_after_binding_strings,
+    offset_of_binding_string,
     read_binding_text_field,
 )
 from proxy.shm.named_values import decode_pairs
@@ -39,10 +39,10 @@ from proxy.shm.table import SharedHashTable
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64
-    from proxy.shm.named_values import count_valid_pairs
+    from proxy.shm.named_values import validate_and_count_name_value_pairs
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
-# the smallest size of that extension field, including its length fields
+# the smallest size of that optional field, including its length fields
 _MIN_BYTES_OF_REGISTER_SOURCE_FIELD = len(REGISTERED_FROM_HOSTS_FIELD) + 4
 _UNRESPONSIVE_CONTACT_Q_VALUE = -1  # a contact that fails its NAT pings is tried last
 
@@ -187,25 +187,25 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     target.fallback_outbound_flow = None
     target.push_notification_data = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
-    target.source_hosts_of_register = read_register_source_hosts(payload, offset)
+    target.source_hosts_of_register = read_source_hosts_of_binding(payload, offset)
     target.uri_source_flags = (
         TARGET_FROM_REGISTRATION_FLAG if target.source_hosts_of_register else 0
     )
     return target
 
 
-def read_register_source_hosts(payload: bytes, offset: int) -> bytes:
+def read_source_hosts_of_binding(payload: bytes, offset: int) -> bytes:
     """Return the source and Via hosts of the REGISTER that created a stored binding.
 
     The hosts are stored, for toll fraud checks, only if requests for the binding go to a host other
     than the one that sent the REGISTER. For all other bindings the result is empty. `offset` is the
     binding's offset in the location record `payload`.
     """
-    start = binding_text_field_offset(payload, offset, BINDING_STRING_COUNT)
-    end = binding_text_fields_end_offset(payload, offset)
+    start = offset_of_binding_string(payload, offset, BINDING_STRING_COUNT)
+    end = offset_after_binding_strings(payload, offset)
     if (
         end - start < _MIN_BYTES_OF_REGISTER_SOURCE_FIELD
-        or count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
+        or validate_and_count_name_value_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
     ):
         return b""
     return dict(decode_pairs(payload[start:end])).get(REGISTERED_FROM_HOSTS_FIELD, b"")

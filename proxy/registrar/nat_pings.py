@@ -195,7 +195,7 @@ class NatPingScheduler:
             <= get_u32(payload, offset + MODIFIED_TIME_OFFSET) + interval
             and (
                 self.cluster is None
-                or self.cluster.is_responsible_for_record(
+                or self.cluster.is_this_node_responsible(
                     # a binding has no tag if it was saved before one was configured
                     read_binding_text_field(payload, offset, SHARING_TAG_STRING_INDEX)
                     or self.location_editor.registrar_rules.tag,

@@ -61,7 +61,7 @@ def _restore_opensips_data(row: LocationRow, opensips_data: OpensipsContactData)
         row["kv_store"] = f"{row['kv_store'][:-1]},{encoded_keys[1:]}"
 
 
-class OpensipsOnlyFieldsCache:
+class OpensipsColumnCache:
     """A cache of the data in `location` rows that only OpenSIPS uses.
 
     The data is put back when sipherd updates a row in the database, so that it is not lost. Entries

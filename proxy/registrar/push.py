@@ -2,7 +2,7 @@
 
 The push token consists of `pn-provider`, `pn-param` and `pn-prid`. Anyone who knows it can wake the
 phone, and the contact URI is widely visible. The token is therefore removed from the URI and stored
-in an extension field of the binding, with spaces between its three parts.
+in an optional field of the binding, with spaces between its three parts.
 
 `PUSH_CONTACT_URI_SUFFIX` is appended to the URI, so that a lookup can tell that the binding has a
 token.
@@ -27,8 +27,8 @@ from proxy.registrar.layout import (
     RECEIVED_ADDRESS_STRING_INDEX,
 )
 from proxy.registrar.record import (
-    binding_text_field_offset,
-    binding_text_fields_end_offset,
+    offset_after_binding_strings,
+    offset_of_binding_string,
     read_binding_text_field,
 )
 from proxy.shm.named_values import decode_pairs
@@ -86,7 +86,7 @@ class PushRules(NamedTuple):
         return min(max(seconds, _MIN_PUSH_EXPIRES_S), self.max_expires)
 
 
-class PushContact(NamedTuple):
+class ContactWithPushParams(NamedTuple):
     """The result of separating the push parameters (RFC 8599) from a Contact. It holds the URI to
     store, the push token, and the Feature-Caps header lines for the 200 response.
     """
@@ -169,7 +169,7 @@ def parse_push_contact(
     requested_expires: int,
     rejects_short_expires_with_423: bool,
     rules: PushRules,
-) -> PushContact:
+) -> ContactWithPushParams:
     """Split a Contact URI into the URI to store and its push parameters (RFC 8599).
 
     Reject the REGISTER with 555 for an unsupported provider and with 400 for an invalid token. If
@@ -190,14 +190,14 @@ def parse_push_contact(
     param_name = values[0].lower()
     param_name = values[0] = _PUSH_PROVIDER_BY_LEGACY_NAME.get(param_name, param_name)
     if not requested_expires:
-        return PushContact(stripped_uri, b" ".join(values) if values[2] else b"", b"")
+        return ContactWithPushParams(stripped_uri, b" ".join(values) if values[2] else b"", b"")
     if param_name and param_name not in rules.providers:
         raise RequestRejected("Push Notification Service Not Supported", 555)
     features = _feature_caps_lines(
         (param_name,) if param_name else rules.providers, contact.param(b"+sip.pnsreg") is not None
     )
     if not param_name or not values[2]:  # only a query for push support
-        return PushContact(stripped_uri, b"", features)
+        return ContactWithPushParams(stripped_uri, b"", features)
     token = b" ".join(values)
     if len(token) > MAX_PUSH_PARAMS_BYTES:
         raise BadMessage("Push parameters too long", 400)
@@ -207,7 +207,7 @@ def parse_push_contact(
         raise RequestRejected(
             "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % _MIN_PUSH_EXPIRES_S
         )
-    return PushContact(stripped_uri + PUSH_CONTACT_URI_SUFFIX, token, features)
+    return ContactWithPushParams(stripped_uri + PUSH_CONTACT_URI_SUFFIX, token, features)
 
 
 def _feature_caps_lines(providers: tuple[bytes, ...], with_pnsreg: bool) -> bytes:
@@ -227,7 +227,7 @@ def find_push_binding(
     bindings that have a push token are considered.
     """
     for binding in bindings:
-        stored_token = binding.extension_fields.get(PUSH_TOKEN_FIELD)
+        stored_token = binding.optional_fields.get(PUSH_TOKEN_FIELD)
         if stored_token and (
             stored_token == token
             or (not token and contact.instance.lower() == binding.instance.lower() != b"")
@@ -243,9 +243,9 @@ def read_binding_push_data(payload: bytes, offset: int, aor: bytes) -> PushRecip
     extensions = dict(
         decode_pairs(
             payload[
-                binding_text_field_offset(
+                offset_of_binding_string(
                     payload, offset, BINDING_STRING_COUNT
-                ) : binding_text_fields_end_offset(payload, offset)
+                ) : offset_after_binding_strings(payload, offset)
             ]
         )
     )
@@ -266,6 +266,6 @@ def read_binding_push_data(payload: bytes, offset: int, aor: bytes) -> PushRecip
 def set_push_token(binding: Binding, token: bytes) -> None:
     """Store a push token in a binding, or remove it if `token` is empty."""
     if token:
-        binding.extension_fields[PUSH_TOKEN_FIELD] = token
+        binding.optional_fields[PUSH_TOKEN_FIELD] = token
     else:
-        binding.extension_fields.pop(PUSH_TOKEN_FIELD, None)
+        binding.optional_fields.pop(PUSH_TOKEN_FIELD, None)

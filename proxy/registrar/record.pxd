@@ -21,9 +21,9 @@ cdef BytesBuilder _record_buffer
 )
 cpdef Py_ssize_t binding_count(bytes payload) except -2
 @cython.locals(p="const unsigned char *")
-cpdef Py_ssize_t binding_text_fields_end_offset(bytes payload, Py_ssize_t offset) except -1
+cpdef Py_ssize_t offset_after_binding_strings(bytes payload, Py_ssize_t offset) except -1
 @cython.locals(start=Py_ssize_t, i=int)
-cpdef Py_ssize_t binding_text_field_offset(
+cpdef Py_ssize_t offset_of_binding_string(
     const unsigned char *record, Py_ssize_t offset, int string_index
 ) noexcept
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
@@ -44,10 +44,12 @@ cpdef bint is_binding_live(
 cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes contact) except -2
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, earliest="unsigned int",
                expires="unsigned int", removable_at="unsigned long long", _=Py_ssize_t)
-cpdef unsigned int next_cleanup_time(bytes payload, Py_ssize_t count) except? 0
+cpdef unsigned int next_cleanup_time(bytes payload, Py_ssize_t binding_count) except? 0
 cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t offset) noexcept
 @cython.locals(p="const unsigned char *", increment="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
-cpdef unsigned int binding_count_for_statistics(bytes payload, Py_ssize_t count) except? 0
+cpdef unsigned int count_bindings_without_tombstones(
+    bytes payload, Py_ssize_t entry_count
+) except? 0
 @cython.locals(p="unsigned char *", draft=BytesBuilder)
 cpdef bytes copy_with_refreshed_binding(
     bytes payload, Py_ssize_t offset, unsigned long long version, unsigned int expires,
@@ -55,7 +57,9 @@ cpdef bytes copy_with_refreshed_binding(
 )
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, highest="unsigned long long",
                version="unsigned long long", _=Py_ssize_t)
-cpdef unsigned long long highest_replication_version(bytes payload, Py_ssize_t count) except? 0
+cpdef unsigned long long highest_replication_version(
+    bytes payload, Py_ssize_t binding_count
+) except? 0
 @cython.locals(live=Py_ssize_t, index=Py_ssize_t)
 cpdef Py_ssize_t count_live_bindings(bytes payload, Py_ssize_t count, unsigned int now) except -1
 @cython.locals(draft=BytesBuilder, offset=Py_ssize_t, _=Py_ssize_t)

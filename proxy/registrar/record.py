@@ -67,8 +67,8 @@ def binding_count(payload: bytes) -> int:
     return count
 
 
-def binding_text_fields_end_offset(payload: bytes, offset: int) -> int:
-    """Return the end offset of the strings and extension fields of the binding at `offset`."""
+def offset_after_binding_strings(payload: bytes, offset: int) -> int:
+    """Return the end offset of the strings and optional fields of the binding at `offset`."""
     p = payload
     offset += BINDING_HEADER_BYTES
     return (
@@ -78,7 +78,7 @@ def binding_text_fields_end_offset(payload: bytes, offset: int) -> int:
     )
 
 
-def binding_text_field_offset(record: bytes, offset: int, string_index: int) -> int:
+def offset_of_binding_string(record: bytes, offset: int, string_index: int) -> int:
     """Return the offset in a location record at which a text field of the binding at `offset`
     starts. `string_index` selects the field and is a constant from layout.py, such as
     `CONTACT_STRING_INDEX`.
@@ -95,7 +95,7 @@ def read_binding_text_field(payload: bytes, offset: int, string_index: int) -> b
     `CALL_ID_STRING_INDEX`.
     """
     p = payload
-    start = binding_text_field_offset(p, offset, string_index)
+    start = offset_of_binding_string(p, offset, string_index)
     return p[start : start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)]
 
 
@@ -106,7 +106,7 @@ def _append_binding_text_field(
     the field, for example `CONTACT_STRING_INDEX`.
     """
     p = payload
-    start = binding_text_field_offset(p, offset, string_index)
+    start = offset_of_binding_string(p, offset, string_index)
     draft.add_slice(
         payload, start, start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)
     )
@@ -122,7 +122,7 @@ def binding_text_field_equals(payload: bytes, offset: int, string_index: int, va
         return False
     if length == 0:
         return True
-    start = binding_text_field_offset(p, offset, string_index)
+    start = offset_of_binding_string(p, offset, string_index)
     return slice_equals(p, start, start + length, value)
 
 
@@ -144,7 +144,7 @@ def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
     return -1
 
 
-def next_cleanup_time(payload: bytes, count: int) -> int:
+def next_cleanup_time(payload: bytes, binding_count: int) -> int:
     """Return the Unix time at which a location record next needs cleaning up, or `NEVER_EXPIRES`.
 
     That is when its first binding expires, or when the tombstone of a removed binding may be
@@ -153,7 +153,7 @@ def next_cleanup_time(payload: bytes, count: int) -> int:
     p = payload
     earliest = NEVER_EXPIRES
     offset = HEADER_BYTES
-    for _ in range(count):
+    for _ in range(binding_count):
         expires = get_u32(p, offset + EXPIRES_OFFSET)
         if get_u16(p, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
             removable_at = (
@@ -171,11 +171,11 @@ def _is_tombstone(payload: bytes, offset: int) -> bool:
     return get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG != 0
 
 
-def binding_count_for_statistics(payload: bytes, count: int) -> int:
+def count_bindings_without_tombstones(payload: bytes, entry_count: int) -> int:
     """Return the amount that a location record contributes to the table's binding count.
 
     This is normally the record's number of bindings, not counting tombstones (removal markers). The
-    table adds up these amounts in `statistics_total`.
+    table adds up these amounts in `total_item_count`.
 
     A record that holds only tombstones contributes the large constant
     `COUNT_INCREMENT_PER_UNREGISTERED_AOR` instead, so that the number of such records can be read
@@ -183,7 +183,7 @@ def binding_count_for_statistics(payload: bytes, count: int) -> int:
     """
     increment = 0
     offset = HEADER_BYTES
-    for _ in range(count):
+    for _ in range(entry_count):
         increment += not _is_tombstone(payload, offset)
         offset += BINDING_HEADER_BYTES
     return increment if increment else COUNT_INCREMENT_PER_UNREGISTERED_AOR
@@ -219,14 +219,14 @@ def copy_with_refreshed_binding(
     return draft.to_bytes()
 
 
-def highest_replication_version(payload: bytes, count: int) -> int:
-    """Return the highest replication version among the `count` bindings of the encoded location
-    record `payload`.
+def highest_replication_version(payload: bytes, binding_count: int) -> int:
+    """Return the highest replication version among the `binding_count` bindings of the encoded
+    location record `payload`.
     """
     p = payload
     highest = 0
     offset = HEADER_BYTES + BINDING_VERSION_OFFSET
-    for _ in range(count):
+    for _ in range(binding_count):
         version = get_u64(p, offset)
         if version > highest:
             highest = version

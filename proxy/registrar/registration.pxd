@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.registrar.domains cimport Domains, is_ip_address
-from proxy.registrar.source_hosts cimport source_and_via_hosts, is_reached_at_register_source
+from proxy.registrar.source_hosts cimport source_and_via_hosts, is_next_hop_the_register_sender
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport slice_bytes, contains_text

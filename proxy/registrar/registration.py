@@ -17,7 +17,7 @@ from proxy.registrar.domains import is_ip_address
 from proxy.registrar.methods import ALL_METHODS_MASK
 from proxy.registrar.push import parse_push_contact
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.source_hosts import is_reached_at_register_source, source_and_via_hosts
+from proxy.registrar.source_hosts import is_next_hop_the_register_sender, source_and_via_hosts
 from proxy.sip.address import Address
 from proxy.sip.header_ids import ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA
 from proxy.sip.headers import ContactValue, parse_contacts, parse_expires, parse_routes
@@ -67,7 +67,7 @@ class ParsedRegister:
         Toll fraud protection needs them for a binding that points to another host. The result is
         empty if requests for the binding go to the host that sent the REGISTER.
         """
-        if is_reached_at_register_source(
+        if is_next_hop_the_register_sender(
             contact.uri, self.received_address, self.path, self.source
         ):
             return b""

@@ -1,12 +1,12 @@
 cimport cython
 
-from proxy.shm.named_values cimport count_valid_pairs
+from proxy.shm.named_values cimport validate_and_count_name_value_pairs
 from proxy.versions.record_codec cimport RecordCodec
 from proxy.registrar.record cimport (
     binding_count,
-    binding_text_fields_end_offset,
+    offset_after_binding_strings,
     read_binding_text_field,
-    binding_text_field_offset,
+    offset_of_binding_string,
 )
 from proxy.shm.hash_functions cimport fnv1a, fnv1a_slice, hash_64bit_words, mix64
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
@@ -59,33 +59,33 @@ cdef bint _is_expired(bytes payload, Py_ssize_t offset, unsigned int local_node,
 
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, index=Py_ssize_t,
                version="unsigned long long")
-cdef bint _is_valid_delta(bytes body) except *
+cdef bint _is_valid_delta(bytes encoded_record) except *
 
 
 cdef class BindingsCodec(RecordCodec):
     @cython.locals(
         count=Py_ssize_t, index=Py_ssize_t, offset=Py_ssize_t, extensions_offset=Py_ssize_t
     )
-    cpdef bint is_valid_body(self, bytes body) except -1
+    cpdef bint is_valid_body(self, bytes encoded_record) except -1
     @cython.locals(p="const unsigned char *", index=Py_ssize_t, highest="unsigned long long",
                    version="unsigned long long")
-    cpdef unsigned long long highest_replication_version(self, bytes body) except? 0
+    cpdef unsigned long long highest_replication_version(self, bytes encoded_record) except? 0
     @cython.locals(index=Py_ssize_t, offset=Py_ssize_t, live_hash="unsigned long long",
                    tombstone_hash="unsigned long long")
-    cpdef int compute_hashes_for_sync_check(self, bytes body) except -1
+    cpdef int compute_anti_entropy_checksums(self, bytes encoded_record) except -1
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long hash_part_unchanged_by_refresh(self, bytes body) except? 0
+    cpdef unsigned long long hash_static_fields(self, bytes encoded_record) except? 0
     @cython.locals(p="const unsigned char *", end=Py_ssize_t, draft=BytesBuilder,
                    q="unsigned char *")
-    cpdef bytes encode_delta(self, bytes body, unsigned long long static_hash)
+    cpdef bytes encode_delta(self, bytes encoded_record, unsigned long long static_fields_hash)
     @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", expanded=bytes)
-    cpdef bytes expand_delta(self, bytes body, bytes local)
+    cpdef bytes expand_delta(self, bytes encoded_record, bytes local)
     cpdef bytes merge(self, bytes local, bytes remote)
     @cython.locals(
         count=Py_ssize_t, index=Py_ssize_t, expired_count=Py_ssize_t, offset=Py_ssize_t,
         selected=list,
     )
     cpdef bytes copy_without_expired_entries(
-        self, bytes body, unsigned int local_node_id, unsigned long long now_s,
+        self, bytes encoded_record, unsigned int local_node_id, unsigned long long now_s,
         unsigned long long grace_s, unsigned long long tombstone_cutoff,
     )

@@ -50,8 +50,8 @@ from proxy.registrar.layout import (
 )
 from proxy.registrar.record import (
     binding_count,
-    binding_text_field_offset,
-    binding_text_fields_end_offset,
+    offset_after_binding_strings,
+    offset_of_binding_string,
     read_binding_text_field,
 )
 from proxy.shm.hash_functions import fnv1a, fnv1a_slice, hash_64bit_words, mix64
@@ -60,7 +60,7 @@ from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u32, put_u64
-    from proxy.shm.named_values import count_valid_pairs
+    from proxy.shm.named_values import validate_and_count_name_value_pairs
 
 # A delta record has the header, the binding headers and a hash of the strings. Most changes are
 # refreshes, which leave the strings unchanged.
@@ -140,7 +140,7 @@ def _tie_break_key(payload: bytes, offset: int) -> tuple[bool, bytes, bytes]:
 
 def _raw_string_fields_of_binding(payload: bytes, offset: int) -> bytes:
     return payload[
-        get_u32(payload, offset + STRINGS_START_OFFSET) : binding_text_fields_end_offset(
+        get_u32(payload, offset + STRINGS_START_OFFSET) : offset_after_binding_strings(
             payload, offset
         )
     ]
@@ -280,9 +280,9 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
     return b"".join(pieces)
 
 
-def _is_valid_delta(body: bytes) -> bool:
-    p = body
-    size = len(body)
+def _is_valid_delta(encoded_record: bytes) -> bool:
+    p = encoded_record
+    size = len(encoded_record)
     if (
         size < HEADER_BYTES + BINDING_HEADER_BYTES + _DELTA_RECORD_HASH_BYTES
         or get_u32(p, 4) != size
@@ -300,30 +300,36 @@ def _is_valid_delta(body: bytes) -> bool:
 class BindingsCodec(RecordCodec):
     """Codec that validates and merges location records for replication."""
 
-    def is_valid_body(self, body: bytes) -> bool:
-        """Return True if `body`, as received from a peer, is a well-formed location record.
+    def is_valid_body(self, encoded_record: bytes) -> bool:
+        """Return True if `encoded_record`, as received from a peer, is a well-formed location
+        record.
 
         In a full record, each binding needs a version, an origin node, and a contact or reg-id. The
         short form that `encode_delta` builds for a registration refresh is accepted too.
         """
-        if len(body) > 0 and body[0] == FORMAT_VERSION_WITHOUT_STRINGS:
-            return _is_valid_delta(body)
-        count = binding_count(body)
+        if len(encoded_record) > 0 and encoded_record[0] == FORMAT_VERSION_WITHOUT_STRINGS:
+            return _is_valid_delta(encoded_record)
+        count = binding_count(encoded_record)
         for index in range(count):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
-            if get_u64(body, offset) == 0 or get_u16(body, offset + ORIGIN_NODE_OFFSET) == 0:
-                return False
             if (
-                get_u32(body, offset + REG_ID_OFFSET) == 0
-                and get_u16(body, offset + STRING_LENGTHS_OFFSET) == 0
+                get_u64(encoded_record, offset) == 0
+                or get_u16(encoded_record, offset + ORIGIN_NODE_OFFSET) == 0
             ):
                 return False
-            extensions_offset = binding_text_field_offset(body, offset, BINDING_STRING_COUNT)
             if (
-                count_valid_pairs(
-                    body,
+                get_u32(encoded_record, offset + REG_ID_OFFSET) == 0
+                and get_u16(encoded_record, offset + STRING_LENGTHS_OFFSET) == 0
+            ):
+                return False
+            extensions_offset = offset_of_binding_string(
+                encoded_record, offset, BINDING_STRING_COUNT
+            )
+            if (
+                validate_and_count_name_value_pairs(
+                    encoded_record,
                     extensions_offset,
-                    binding_text_fields_end_offset(body, offset),
+                    offset_after_binding_strings(encoded_record, offset),
                     0xFF,
                     0xFFFF,
                 )
@@ -332,17 +338,17 @@ class BindingsCodec(RecordCodec):
                 return False
         return count > 0
 
-    def highest_replication_version(self, body: bytes) -> int:
+    def highest_replication_version(self, encoded_record: bytes) -> int:
         """Return the highest version among the record's bindings."""
-        p = body
+        p = encoded_record
         highest = 0
         for index in range(p[1]):
-            version = get_u64(body, HEADER_BYTES + index * BINDING_HEADER_BYTES)
+            version = get_u64(encoded_record, HEADER_BYTES + index * BINDING_HEADER_BYTES)
             if version > highest:
                 highest = version
         return highest
 
-    def compute_hashes_for_sync_check(self, body: bytes) -> int:
+    def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
         """Compute the checksums by which cluster nodes compare their copies of a location record.
 
         The checksum of the live bindings is stored in the attribute `live_data_fingerprint`, and
@@ -351,57 +357,61 @@ class BindingsCodec(RecordCodec):
         """
         live_hash = 0
         tombstone_hash = 0
-        for index in range(binding_count(body)):
+        for index in range(binding_count(encoded_record)):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
-            if get_u16(body, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
-                tombstone_hash = (tombstone_hash + _binding_fingerprint(body, offset)) & _U64_MASK
+            if get_u16(encoded_record, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
+                tombstone_hash = (
+                    tombstone_hash + _binding_fingerprint(encoded_record, offset)
+                ) & _U64_MASK
             else:
-                live_hash = (live_hash + _binding_fingerprint(body, offset)) & _U64_MASK
+                live_hash = (live_hash + _binding_fingerprint(encoded_record, offset)) & _U64_MASK
         self.live_data_fingerprint = live_hash
         self.tombstone_fingerprint = tombstone_hash
         return 0
 
-    def hash_part_unchanged_by_refresh(self, body: bytes) -> int:
+    def hash_static_fields(self, encoded_record: bytes) -> int:
         """Return a hash of the parts of a location record that a registration refresh leaves
         unchanged, such as Contact and Call-ID.
         """
-        p = body
-        return hash_64bit_words(body, HEADER_BYTES + p[1] * BINDING_HEADER_BYTES)
+        p = encoded_record
+        return hash_64bit_words(encoded_record, HEADER_BYTES + p[1] * BINDING_HEADER_BYTES)
 
-    def encode_delta(self, body: bytes, static_hash: int) -> bytes:
+    def encode_delta(self, encoded_record: bytes, static_fields_hash: int) -> bytes:
         """Return a short form of a location record for replicating a registration refresh.
 
-        The record's strings, which the peer already has, are replaced by their hash `static_hash`.
+        The record's strings, which the peer already has, are replaced by their hash
+        `static_fields_hash`.
         """
-        p = body
+        p = encoded_record
         end = HEADER_BYTES + p[1] * BINDING_HEADER_BYTES
         draft = _scratch_record_builder
         draft.reset()
-        draft.add_slice(body, 0, end)
-        draft.add_slice(body, 0, _DELTA_RECORD_HASH_BYTES)  # placeholder for the hash
+        draft.add_slice(encoded_record, 0, end)
+        draft.add_slice(encoded_record, 0, _DELTA_RECORD_HASH_BYTES)  # placeholder for the hash
         q = draft.buffer
         q[0] = FORMAT_VERSION_WITHOUT_STRINGS
         put_u32(q, 4, end + _DELTA_RECORD_HASH_BYTES)
-        put_u64(q, end, static_hash)
+        put_u64(q, end, static_fields_hash)
         return draft.to_bytes()
 
-    def expand_delta(self, body: bytes, local: bytes | None) -> bytes | None:
-        """Rebuild a full location record from the delta record `body` that a peer has sent.
+    def expand_delta(self, encoded_record: bytes, local: bytes | None) -> bytes | None:
+        """Rebuild a full location record from the delta record `encoded_record` that a peer has
+        sent.
 
         A delta record replicates a registration refresh. It carries a hash in place of the
         bindings' strings. The strings are taken from the local record `local`. Return None if the
         local strings do not match the hash. A full record is returned unchanged.
         """
-        if body[0] != FORMAT_VERSION_WITHOUT_STRINGS:
-            return body
-        end = len(body) - _DELTA_RECORD_HASH_BYTES
-        if local is None or binding_count(local) != body[1]:
+        if encoded_record[0] != FORMAT_VERSION_WITHOUT_STRINGS:
+            return encoded_record
+        end = len(encoded_record) - _DELTA_RECORD_HASH_BYTES
+        if local is None or binding_count(local) != encoded_record[1]:
             return None
-        if get_u64(body, end) != hash_64bit_words(local, end):
+        if get_u64(encoded_record, end) != hash_64bit_words(local, end):
             return None
         draft = _scratch_record_builder
         draft.reset()
-        draft.add_slice(body, 0, end)
+        draft.add_slice(encoded_record, 0, end)
         draft.add_slice(local, end, len(local))
         q = draft.buffer
         q[0] = FORMAT_VERSION
@@ -418,7 +428,12 @@ class BindingsCodec(RecordCodec):
         return _merge_location_records(local, remote)
 
     def copy_without_expired_entries(
-        self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
+        self,
+        encoded_record: bytes,
+        local_node_id: int,
+        now_s: int,
+        grace_s: int,
+        tombstone_cutoff: int,
     ) -> bytes | None:
         """Return a location record without its expired bindings; None if nothing is left.
 
@@ -426,11 +441,11 @@ class BindingsCodec(RecordCodec):
         node's ID. A binding that was registered on another node is kept for `grace_s` seconds after
         its expiry time, because that node's clock may differ from ours.
         """
-        count = binding_count(body)
+        count = binding_count(encoded_record)
         expired_count = 0
         for index in range(count):
             expired_count += _is_expired(
-                body,
+                encoded_record,
                 HEADER_BYTES + index * BINDING_HEADER_BYTES,
                 local_node_id,
                 now_s,
@@ -438,12 +453,14 @@ class BindingsCodec(RecordCodec):
                 tombstone_cutoff,
             )
         if expired_count == 0 and count > 0:
-            return body
+            return encoded_record
         selected: list[tuple[bytes, int]] = []
         for index in range(count):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
-            if not _is_expired(body, offset, local_node_id, now_s, grace_s, tombstone_cutoff):
-                selected.append((body, offset))
+            if not _is_expired(
+                encoded_record, offset, local_node_id, now_s, grace_s, tombstone_cutoff
+            ):
+                selected.append((encoded_record, offset))
         return _build_location_record(selected) if selected else None
 
 

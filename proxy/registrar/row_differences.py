@@ -26,7 +26,7 @@ from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
 COMMIT_OUTCOME_UNKNOWN_SENTINEL: Final = -1
 
 
-class KnownDatabaseRows(NamedTuple):
+class CachedRowVersionsOfAor(NamedTuple):
     """The rows that the database holds for one AoR, as this node last read or wrote them.
 
     Attributes:
@@ -64,16 +64,16 @@ class RowChanges(NamedTuple):
     rows_to_write: list[LocationRow]
     rows_to_delete: dict[int, int]
     unwritten_tombstones: list[Binding]
-    database_rows_after_write: KnownDatabaseRows | None
+    database_rows_after_write: CachedRowVersionsOfAor | None
 
 
-NO_KNOWN_ROWS: Final = KnownDatabaseRows(())
+NO_KNOWN_ROWS: Final = CachedRowVersionsOfAor(())
 
 
-def make_known_rows(
+def make_cached_row_versions(
     versions: Iterable[tuple[int, int]], static_fields_digest: int = 0, removal_version: int = 0
-) -> KnownDatabaseRows:
-    """Build a `KnownDatabaseRows`, which records the rows that the database holds for one AoR.
+) -> CachedRowVersionsOfAor:
+    """Build a `CachedRowVersionsOfAor`, which records the rows that the database holds for one AoR.
 
     Args:
         versions: A (row ID, version) pair for each row.
@@ -81,14 +81,14 @@ def make_known_rows(
             if unknown.
         removal_version: The version of the last binding removal written to the database.
     """
-    return KnownDatabaseRows(
+    return CachedRowVersionsOfAor(
         tuple(item for pair in versions for item in pair), static_fields_digest, removal_version
     )
 
 
 def compute_row_changes(
     key: bytes,
-    known_rows: KnownDatabaseRows | None,
+    known_rows: CachedRowVersionsOfAor | None,
     bindings: list[Binding],
     to_db_time: DatetimeConverter,
     by_call_id: bool,
@@ -140,7 +140,7 @@ def compute_row_changes(
         rows,
         deleted,
         removed,
-        make_known_rows(new_rows, 0, removal_version) if new_rows or tombstones else None,
+        make_cached_row_versions(new_rows, 0, removal_version) if new_rows or tombstones else None,
     )
 
 
@@ -177,40 +177,42 @@ def tombstone_removes_binding(tombstone: Binding, binding: Binding) -> bool:
     return is_wildcard_tombstone(tombstone) or binding_key(tombstone) == binding_key(binding)
 
 
-def union_of_known_rows(
-    before: KnownDatabaseRows | None, after: KnownDatabaseRows | None
-) -> KnownDatabaseRows:
+def merge_cached_row_versions(
+    before_commit: CachedRowVersionsOfAor | None, after_commit: CachedRowVersionsOfAor | None
+) -> CachedRowVersionsOfAor:
     """Return the rows that the database may hold when it is unknown whether a commit succeeded.
 
-    These are the rows from `before` the SQL transaction together with those expected `after` it.
+    These are the rows from `before_commit` the SQL transaction together with those expected
+    `after_commit` it.
     """
-    old, new = (before or NO_KNOWN_ROWS), (after or NO_KNOWN_ROWS)
+    old, new = (before_commit or NO_KNOWN_ROWS), (after_commit or NO_KNOWN_ROWS)
     rows = old.versions_by_row_id
     for identity, version in new.versions_by_row_id.items():
         rows[identity] = max(version, rows.get(identity, 0))
-    return make_known_rows(
+    return make_cached_row_versions(
         rows.items(), COMMIT_OUTCOME_UNKNOWN_SENTINEL, old.newest_tombstone_version
     )
 
 
-def merge_loaded_bindings(
-    stored: list[Binding],
-    loaded: list[Binding],
+def merge_database_bindings(
+    in_memory: list[Binding],
+    from_database: list[Binding],
     now: int,
     is_same_binding: Callable[[Binding, Binding], bool],
 ) -> list[Binding] | None:
-    """Merge the bindings `loaded` from the database into an AoR's in-memory bindings `stored`.
+    """Merge the bindings `from_database` from the database into an AoR's in-memory bindings
+    `in_memory`.
 
     Return the merged list, or None if nothing changes. If both have a binding, the newer version
     wins, even if it has expired. A binding that is only in the database is added, unless it has
     expired or this node has a newer record of its removal.
     """
-    merged = list(stored)
+    merged = list(in_memory)
     has_changed = False
     removal_version = max(
-        [old.replication_version for old in stored if is_wildcard_tombstone(old)], default=0
+        [old.replication_version for old in in_memory if is_wildcard_tombstone(old)], default=0
     )
-    for row in loaded:
+    for row in from_database:
         if row.replication_version <= removal_version:
             continue
         index = next((i for i, binding in enumerate(merged) if is_same_binding(binding, row)), -1)

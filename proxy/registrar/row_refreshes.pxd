@@ -11,7 +11,7 @@ cdef unsigned int _MAX_DB_CSEQ
 cdef str _VERSION_PREFIX_IN_KV_STORE_COLUMN
 
 @cython.locals(copy=bytearray, p="unsigned char *")
-cpdef long long digest_without_refreshed_fields(bytes payload) except? 0
+cpdef long long hash_static_binding_fields(bytes payload) except? 0
 @cython.locals(key=bytes, payload=bytes, p="const unsigned char *", static_digest="long long",
                version="unsigned long long", new_version="unsigned long long",
                modified="long long", last_time="long long", cseq="unsigned int",

@@ -21,7 +21,7 @@ from proxy.registrar.layout import (
     ORIGIN_NODE_OFFSET,
 )
 from proxy.registrar.record import binding_count
-from proxy.registrar.row_differences import KnownDatabaseRows
+from proxy.registrar.row_differences import CachedRowVersionsOfAor
 from proxy.registrar.rows import KV_STORE_PREFIX, DatetimeConverter
 from proxy.shm.table import SharedHashTable
 
@@ -48,11 +48,11 @@ class LocationWritePlan(NamedTuple):
     """
 
     sql_parameters_per_refresh: list[RefreshUpdateParameters]
-    known_rows_after_write: dict[bytes, KnownDatabaseRows]
+    known_rows_after_write: dict[bytes, CachedRowVersionsOfAor]
     records_needing_full_write: list[tuple[bytes, bytes | None]]
 
 
-def digest_without_refreshed_fields(payload: bytes) -> int:
+def hash_static_binding_fields(payload: bytes) -> int:
     """Return a digest of the location record fields that a refresh leaves unchanged.
 
     The result is 0 unless the record has exactly one binding. The hash is seeded randomly in each
@@ -72,7 +72,7 @@ def digest_without_refreshed_fields(payload: bytes) -> int:
 def plan_location_writes(
     keys: Iterable[bytes],
     table: SharedHashTable,
-    known_rows: Mapping[bytes, KnownDatabaseRows],
+    known_rows: Mapping[bytes, CachedRowVersionsOfAor],
     node: int,
     to_db_time: DatetimeConverter,
 ) -> LocationWritePlan:
@@ -83,18 +83,18 @@ def plan_location_writes(
     rows. `node` is this node's ID. `to_db_time` converts a Unix time to the database's format.
     """
     refreshes: list[RefreshUpdateParameters] = []
-    new_rows: dict[bytes, KnownDatabaseRows] = {}
+    new_rows: dict[bytes, CachedRowVersionsOfAor] = {}
     full_writes: list[tuple[bytes, bytes | None]] = []
     last_time = -1
     db_time = ""
     for key in keys:
-        payload = table.read_with_commit_stamp(key)[0]
+        payload = table.read_with_cas_token(key)[0]
         previous_rows = known_rows.get(key)
         if payload is None or previous_rows is None:
             full_writes.append((key, payload))
             continue
         static_digest = previous_rows.static_fields_digest
-        if not static_digest or static_digest != digest_without_refreshed_fields(payload):
+        if not static_digest or static_digest != hash_static_binding_fields(payload):
             full_writes.append((key, payload))
             continue
         rows = previous_rows.row_ids_and_versions
@@ -121,7 +121,7 @@ def plan_location_writes(
                 f"{_VERSION_PREFIX_IN_KV_STORE_COLUMN}{new_version:016x}",
             )
         )
-        new_rows[key] = KnownDatabaseRows(
+        new_rows[key] = CachedRowVersionsOfAor(
             (rows[0], new_version), static_digest, previous_rows.newest_tombstone_version
         )
     return LocationWritePlan(refreshes, new_rows, full_writes)

@@ -6,6 +6,6 @@ from proxy.registrar.binding cimport Binding
 cpdef dict location_row(bytes key, Binding binding, object row_id, object to_db_time)
 cpdef str _encode_kv_store(unsigned long long version, dict kv_items)
 @cython.locals(text=str)
-cpdef str fit_to_column(str column, bytes value, dict kv_items)
+cpdef str truncate_to_column_width(str column, bytes value, dict overflow_values)
 cpdef dict parse_kv_store(object kv_store)
 cdef bytes _bytes_from_column(str column, object row, dict kv_items)

@@ -84,34 +84,34 @@ def location_row(
         kv_items[SIPHERD_FLAGS_KV_KEY] = str(binding.flags)
     row: LocationRow = {
         "contact_id": row_id,
-        "username": fit_to_column("username", user, kv_items),
-        "domain": fit_to_column("domain", domain, kv_items) if domain else None,
-        "contact": fit_to_column("contact", binding.contact, kv_items),
-        "received": fit_to_column("received", b"sip:" + binding.received, kv_items)
+        "username": truncate_to_column_width("username", user, kv_items),
+        "domain": truncate_to_column_width("domain", domain, kv_items) if domain else None,
+        "contact": truncate_to_column_width("contact", binding.contact, kv_items),
+        "received": truncate_to_column_width("received", b"sip:" + binding.received, kv_items)
         if behind_nat
         else None,
-        "path": fit_to_column("path", binding.path, kv_items) if binding.path else None,
+        "path": truncate_to_column_width("path", binding.path, kv_items) if binding.path else None,
         "expires": binding.expires_at,
         "q": binding.q / 1_000 if binding.q >= 0 else -1.0,
-        "callid": fit_to_column("callid", binding.call_id, kv_items),
+        "callid": truncate_to_column_width("callid", binding.call_id, kv_items),
         "cseq": min(binding.cseq, 0x7FFF_FFFF),
         "last_modified": to_db_time(binding.modified_at),
         "flags": 0,
         "cflags": NAT_FLAG_NAME if behind_nat else None,
-        "user_agent": fit_to_column("user_agent", binding.user_agent, kv_items),
-        "socket": fit_to_column("socket", to_opensips_socket(binding.socket), kv_items)
+        "user_agent": truncate_to_column_width("user_agent", binding.user_agent, kv_items),
+        "socket": truncate_to_column_width("socket", to_opensips_socket(binding.socket), kv_items)
         if binding.socket
         else None,
         "methods": None
         if binding.allowed_methods_mask == _ALL_SIP_METHODS_MASK
         else binding.allowed_methods_mask & 0x7FFF_FFFF,
-        "sip_instance": fit_to_column("sip_instance", binding.instance, kv_items)
+        "sip_instance": truncate_to_column_width("sip_instance", binding.instance, kv_items)
         if binding.instance
         else None,
         "attr": None,
     }
-    if binding.extension_fields:
-        extensions = sorted(binding.extension_fields.items())
+    if binding.optional_fields:
+        extensions = sorted(binding.optional_fields.items())
         texts = {name.decode("latin-1"): value.decode("latin-1") for name, value in extensions}
         kv_items["_la"] = json.dumps(texts, separators=(",", ":"))
     if binding.sharing_tag:
@@ -134,17 +134,17 @@ def _encode_kv_store(version: int, kv_items: Mapping[str, str]) -> str:
     return f'{KV_STORE_PREFIX}{version:016x}",{texts[1:]}'
 
 
-def fit_to_column(column: str, value: bytes, kv_items: dict[str, str]) -> str:
+def truncate_to_column_width(column: str, value: bytes, overflow_values: dict[str, str]) -> str:
     """Return `value` as text that fits a column of the `location` table.
 
-    If the text had to be cut or altered, the full value is added to `kv_items`, the dict that
-    becomes the row's `kv_store` column.
+    If the text had to be cut or altered, the full value is added to `overflow_values`, the dict
+    that becomes the row's `kv_store` column.
     """
     text = value.decode("utf-8", "replace")
     is_storable = "\0" not in text and "\ufffd" not in text
     if is_storable and len(text) <= COLUMN_WIDTHS[column] and text[-1:] != " ":
         return text
-    kv_items[f"_{column}"] = value.decode("latin-1")
+    overflow_values[f"_{column}"] = value.decode("latin-1")
     return text.replace("\0", "\ufffd")[: COLUMN_WIDTHS[column]]
 
 
@@ -247,7 +247,7 @@ class LocationRowReader:
         )
         binding.modified_at = min(max(modified_at, 0), MAX_TIMESTAMP)
         binding.sharing_tag = kv_items.get("_st", "").encode("latin-1", "ignore")
-        binding.extension_fields = _parse_binding_extension_fields(kv_items.get("_la", ""))
+        binding.optional_fields = _parse_binding_optional_fields(kv_items.get("_la", ""))
         binding.reg_id = _int_from_column(kv_items.get("_ri"), MAX_TIMESTAMP)
         binding.origin_node = _int_from_column(kv_items.get("_on"), 0xFFFF)
         binding.q = _parse_q(row["q"], kv_items)
@@ -271,7 +271,7 @@ def _bytes_from_column(column: str, row: Mapping[str, Any], kv_items: dict[str, 
     full_value = kv_items.get(_KV_STORE_KEY_BY_COLUMN[column])
     if full_value is not None:
         encoded = full_value.encode("latin-1", "ignore")
-        text = fit_to_column(column, encoded, {}).rstrip(" ")
+        text = truncate_to_column_width(column, encoded, {}).rstrip(" ")
         if str(value or "").rstrip(" ") in (text, text.encode("ascii", "replace").decode()):
             return encoded
     if not value:
@@ -279,7 +279,7 @@ def _bytes_from_column(column: str, row: Mapping[str, Any], kv_items: dict[str, 
     return value if isinstance(value, bytes) else str(value).encode("utf-8", "replace")
 
 
-def _parse_binding_extension_fields(text: str) -> dict[bytes, bytes]:
+def _parse_binding_optional_fields(text: str) -> dict[bytes, bytes]:
     try:
         if not text.startswith("{"):  # earlier versions used the binary list format
             return dict(decode_pairs(text.encode("latin-1")))

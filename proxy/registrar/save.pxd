@@ -5,19 +5,19 @@ from proxy.versions.hlc cimport HybridClock
 from proxy.registrar.binding cimport Binding, LocationErrorCounts, decode_bindings, encode_bindings
 from proxy.registrar.commit cimport commit_location_record
 from proxy.registrar.domains cimport Domains
-from proxy.registrar.lookup cimport lookup, read_register_source_hosts
+from proxy.registrar.lookup cimport lookup, read_source_hosts_of_binding
 from proxy.registrar.binding_update cimport BindingUpdate, compute_binding_update
 from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (
     binding_count, build_contact_header_lines, next_cleanup_time, find_contact_offset,
     highest_replication_version,
     is_binding_live,
-    copy_with_refreshed_binding, binding_text_field_equals, binding_count_for_statistics,
+    copy_with_refreshed_binding, binding_text_field_equals, count_bindings_without_tombstones,
 )
 from proxy.registrar.registration cimport ParsedRegister, parse_register_request, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules
-from proxy.registrar.tombstones cimport bindings_with_tombstones, make_binding_tombstones
-from proxy.registrar.fast_refresh cimport FastRefresh
+from proxy.registrar.tombstones cimport combine_bindings_and_tombstones, make_binding_tombstones
+from proxy.registrar.fast_refresh cimport RegisterRefreshFastPath
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport ContactValue
 from proxy.sip.message cimport Message
@@ -54,10 +54,10 @@ cdef class Registrar:
     cdef public RegistrarRules rules
     cdef readonly HybridClock record_version_clock
     cdef readonly LocationErrorCounts error_counts
-    cdef FastRefresh refresh_fast_path
+    cdef RegisterRefreshFastPath refresh_fast_path
     cdef public object on_binding_event
     @cython.locals(table=SharedHashTable, rules=RegistrarRules, errors=LocationErrorCounts,
-                   fast_refresh=FastRefresh,
+                   fast_refresh=RegisterRefreshFastPath,
                    registration=ParsedRegister, refresh_result=RegisterResult,
                    result=RegisterResult,
                    aor=bytes, headers=bytes, now="long long", _=int)
@@ -71,7 +71,7 @@ cdef class Registrar:
                    gauge_value="unsigned int", result=RegisterResult)
     cdef RegisterResult _refresh_binding(self, ParsedRegister registration, bytes payload,
         Py_ssize_t count,
-                                unsigned long long commit_stamp, Py_ssize_t offset)
+                                unsigned long long cas_token, Py_ssize_t offset)
     @cython.locals(
         stored=list, live=list, rules=RegistrarRules, needs_tombstones=bint, tombstones=list,
         update=BindingUpdate, record=bytes, version="unsigned long long", binding=Binding,
@@ -79,4 +79,4 @@ cdef class Registrar:
     )
     cdef RegisterResult _update_bindings(self, ParsedRegister registration, bytes payload,
         Py_ssize_t count,
-                                unsigned long long commit_stamp)
+                                unsigned long long cas_token)

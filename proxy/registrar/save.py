@@ -22,14 +22,14 @@ from proxy.registrar.layout import (
     SOCKET_STRING_INDEX,
     USER_AGENT_STRING_INDEX,
 )
-from proxy.registrar.lookup import Target, lookup, read_register_source_hosts
+from proxy.registrar.lookup import Target, lookup, read_source_hosts_of_binding
 from proxy.registrar.outbound import outbound_require_header
 from proxy.registrar.record import (
     binding_count,
-    binding_count_for_statistics,
     binding_text_field_equals,
     build_contact_header_lines,
     copy_with_refreshed_binding,
+    count_bindings_without_tombstones,
     find_contact_offset,
     highest_replication_version,
     is_binding_live,
@@ -38,7 +38,7 @@ from proxy.registrar.record import (
 from proxy.registrar.registration import ParsedRegister, contact_reg_id, parse_register_request
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.tombstone_collection import has_excess_tombstones
-from proxy.registrar.tombstones import bindings_with_tombstones, make_binding_tombstones
+from proxy.registrar.tombstones import combine_bindings_and_tombstones, make_binding_tombstones
 from proxy.shm.table import SharedHashTable
 from proxy.sip.address import Address
 from proxy.sip.header_ids import REQUIRE, SUPPORTED
@@ -47,7 +47,7 @@ from proxy.sip.uri import Uri
 from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
-    from proxy.registrar.fast_refresh_pure import FastRefresh
+    from proxy.registrar.fast_refresh_pure import RegisterRefreshFastPath
     from proxy.shm.little_endian import get_u32
 
 MAX_COMMIT_ATTEMPTS = 8  # commit conflicts in a row before replying 503
@@ -98,7 +98,7 @@ class Registrar:
         self.rules = rules
         self.record_version_clock = record_version_clock
         self.error_counts = error_counts
-        self.refresh_fast_path = FastRefresh()
+        self.refresh_fast_path = RegisterRefreshFastPath()
         # Called before the commit when a contact is added (1), moved (2) or removed (3).
         self.on_binding_event = on_binding_event
 
@@ -158,14 +158,14 @@ class Registrar:
         """Return the live contacts of the user in `uri` that allow `method`, highest q first.
 
         If the URI's AoR has none, the same user is looked up under this server's other domains and
-        addresses (`Domains.fallback_aors`). An empty `method` matches every contact.
+        addresses (`Domains.alternative_aor_keys`). An empty `method` matches every contact.
         """
         domains = self.rules.domains
         targets = lookup(
             self.location_table, domains.aor_key_for_uri(uri), method, now, self.error_counts
         )
         if not targets:
-            for key in domains.fallback_aors(uri):
+            for key in domains.alternative_aor_keys(uri):
                 targets = lookup(self.location_table, key, method, now, self.error_counts)
                 if targets:
                     break
@@ -177,7 +177,7 @@ class Registrar:
         Return None if another process changed the AoR's record meanwhile, so that the attempt must
         be repeated.
         """
-        payload, commit_stamp = self.location_table.read_with_commit_stamp(registration.aor)
+        payload, cas_token = self.location_table.read_with_cas_token(registration.aor)
         count = 0
         if payload is not None:
             count = binding_count(payload)
@@ -192,17 +192,17 @@ class Registrar:
         if payload is not None and count and is_single_refresh:
             offset = _find_refreshed_binding(payload, count, registration)
             if offset:
-                return self._refresh_binding(registration, payload, count, commit_stamp, offset)
+                return self._refresh_binding(registration, payload, count, cas_token, offset)
         if not registration.contacts:
             return _make_200_ok_result(registration, payload, count)
-        return self._update_bindings(registration, payload, count, commit_stamp)
+        return self._update_bindings(registration, payload, count, cas_token)
 
     def _refresh_binding(
         self,
         registration: ParsedRegister,
         payload: bytes,
         count: int,
-        commit_stamp: int,
+        cas_token: int,
         offset: int,
     ) -> RegisterResult | None:
         """Renew the expiry of one binding, write its location record and return the 200 result.
@@ -226,9 +226,9 @@ class Registrar:
             registration.registrar_rules.node,
         )
         next_expiry_at = next_cleanup_time(record, count)
-        gauge_value = binding_count_for_statistics(record, count)
+        gauge_value = count_bindings_without_tombstones(record, count)
         if not self.location_table.commit(
-            registration.aor, commit_stamp, record, next_expiry_at, gauge_value
+            registration.aor, cas_token, record, next_expiry_at, gauge_value
         ):
             return None
         result = _make_200_ok_result(registration, record, count)
@@ -236,7 +236,7 @@ class Registrar:
         return result
 
     def _update_bindings(
-        self, registration: ParsedRegister, payload: bytes | None, count: int, commit_stamp: int
+        self, registration: ParsedRegister, payload: bytes | None, count: int, cas_token: int
     ) -> RegisterResult | None:
         """Apply all contacts of a REGISTER, write the location record and return the 200 result.
 
@@ -274,20 +274,20 @@ class Registrar:
             tombstones += make_binding_tombstones(
                 update.removals_of_unknown_contacts, registration.now_s, rules.node
             )
-            bindings = bindings_with_tombstones(bindings, stored, tombstones, version)
+            bindings = combine_bindings_and_tombstones(bindings, stored, tombstones, version)
         record = encode_bindings(bindings) if bindings else None
-        on_event = self.on_binding_event if update.history_event_kind else None
+        on_event = self.on_binding_event if update.event_type_for_history else None
         has_capacity = (
             payload is not None or self.location_table.count < self.location_table.capacity
         )
         if on_event is not None and has_capacity:
             # before the commit, so that a crash here causes a retransmission
-            on_event(update.history_event_kind, registration)
-        if not commit_location_record(self.location_table, registration.aor, commit_stamp, record):
+            on_event(update.event_type_for_history, registration)
+        if not commit_location_record(self.location_table, registration.aor, cas_token, record):
             return None
         if on_event is not None and not has_capacity:
             # a full table can accept one more record after a writer died
-            on_event(update.history_event_kind, registration)
+            on_event(update.event_type_for_history, registration)
         result = _make_200_ok_result(registration, record, len(bindings))
         result.is_record_changed = True
         return result
@@ -318,7 +318,7 @@ def _find_refreshed_binding(payload: bytes, count: int, registration: ParsedRegi
         and binding_text_field_equals(
             payload, offset, SHARING_TAG_STRING_INDEX, registration.registrar_rules.tag
         )
-        and read_register_source_hosts(payload, offset)
+        and read_source_hosts_of_binding(payload, offset)
         == registration.source_hosts_for_fraud_check(contact)
     ):
         return offset

@@ -34,7 +34,7 @@ def source_and_via_hosts(request: Message, source: Address) -> bytes:
     return b" ".join(hosts)
 
 
-def is_reached_at_register_source(
+def is_next_hop_the_register_sender(
     contact: bytes, received: bytes, path: bytes, source: Address
 ) -> bool:
     """Return True if requests for a binding go to the host that registered it."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 from proxy.errors import LockTimeout
 from proxy.registrar.record import (
     binding_count,
-    binding_count_for_statistics,
+    count_bindings_without_tombstones,
     highest_replication_version,
 )
 from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
@@ -35,7 +35,7 @@ def _count_excess_tombstones(table: SharedHashTable) -> int:
     The result is 0 or negative if these records are within their limit and the table has enough
     free space.
     """
-    tombstone_count = table.statistics_total // COUNT_INCREMENT_PER_UNREGISTERED_AOR
+    tombstone_count = table.total_item_count // COUNT_INCREMENT_PER_UNREGISTERED_AOR
     max_tombstones = table.capacity // _TABLE_RECORDS_PER_ALLOWED_TOMBSTONE
     free_records = (
         table.capacity - table.capacity // _TABLE_RECORDS_PER_RECORD_KEPT_FREE - table.count
@@ -72,7 +72,7 @@ class TombstoneCollector:
         table = self.table
         if (
             not has_excess_tombstones(table)
-            or table.statistics_total < COUNT_INCREMENT_PER_UNREGISTERED_AOR
+            or table.total_item_count < COUNT_INCREMENT_PER_UNREGISTERED_AOR
         ):
             self._scan_cursor = self._delete_below_version = 0
             self._scanned_versions.clear()
@@ -83,7 +83,7 @@ class TombstoneCollector:
             count = binding_count(payload)
             if (
                 count > 0
-                and binding_count_for_statistics(payload, count)
+                and count_bindings_without_tombstones(payload, count)
                 == COUNT_INCREMENT_PER_UNREGISTERED_AOR
             ):
                 version = highest_replication_version(payload, count)
@@ -99,9 +99,9 @@ class TombstoneCollector:
         return removed
 
     def _remove_if_unchanged(self, key: bytes, scanned_payload: bytes) -> bool:
-        payload, commit_stamp = self.table.read_with_commit_stamp(key)
+        payload, cas_token = self.table.read_with_cas_token(key)
         try:
-            return payload == scanned_payload and self.table.commit(key, commit_stamp, None, 0, 0)
+            return payload == scanned_payload and self.table.commit(key, cas_token, None, 0, 0)
         except LockTimeout:  # the next scan retries
             return False
 

@@ -68,7 +68,7 @@ def make_binding_tombstone(binding: Binding, now: int, node: int) -> Binding:
     return tombstone
 
 
-def make_wildcard_binding_list() -> list[Binding]:
+def make_bindings_for_wildcard_contact() -> list[Binding]:
     """Return a list whose only element is a placeholder binding with the contact `*`. As in a
     REGISTER with `Contact: *`, it stands for all bindings of an AoR.
     """
@@ -85,18 +85,22 @@ def make_binding_tombstones(bindings: list[Binding], now: int, node: int) -> lis
     return [make_binding_tombstone(binding, now, node) for binding in bindings]
 
 
-def bindings_with_tombstones(
-    remaining: list[Binding], stored: list[Binding], new_tombstones: list[Binding], version: int
+def combine_bindings_and_tombstones(
+    live_bindings: list[Binding],
+    previous_entries: list[Binding],
+    new_tombstones: list[Binding],
+    version: int,
 ) -> list[Binding]:
-    """Return the entries to store for an AoR: the bindings `remaining` and the tombstones.
+    """Return the entries to store for an AoR: the bindings `live_bindings` and the tombstones.
 
-    The tombstones (removal markers) are the old ones in `stored` plus `new_tombstones`, which get
-    the version `version`. A tombstone is omitted if its binding is in `remaining`, or if it is
-    older than a `Contact: *` tombstone. If there are too many tombstones, only the newest are kept.
+    The tombstones (removal markers) are the old ones in `previous_entries` plus `new_tombstones`,
+    which get the version `version`. A tombstone is omitted if its binding is in `live_bindings`, or
+    if it is older than a `Contact: *` tombstone. If there are too many tombstones, only the newest
+    are kept.
     """
-    names = {binding_key(binding) for binding in remaining}
+    names = {binding_key(binding) for binding in live_bindings}
     tombstone_by_key: dict[bytes, Binding] = {}
-    for old in stored:
+    for old in previous_entries:
         if old.flags & TOMBSTONE_FLAG:
             tombstone_by_key[binding_key(old)] = old
     for item in new_tombstones:
@@ -112,7 +116,7 @@ def bindings_with_tombstones(
     if len(tombstones) > _MAX_TOMBSTONES_PER_AOR:
         tombstones.sort(key=_newest_first_sort_key)
         del tombstones[_MAX_TOMBSTONES_PER_AOR:]
-    return remaining + tombstones
+    return live_bindings + tombstones
 
 
 def _newest_first_sort_key(tombstone: Binding) -> int:

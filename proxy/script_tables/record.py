@@ -60,7 +60,7 @@ _INTEGER_PATTERN: Final = re.compile(rb"-?[0-9]{1,18}")
 _INTEGER_VALUE_MARKER: Final = 0xFFFF
 
 
-class PerNodeValue:
+class NodeShareOfTableValue:
     """One cluster node's contribution to the value of a key in a script table.
 
     A counter is the sum of all nodes' contributions, so concurrent increments on different nodes
@@ -80,7 +80,7 @@ class PerNodeValue:
         self.value = value
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, PerNodeValue) and self._as_tuple() == other._as_tuple()
+        return isinstance(other, NodeShareOfTableValue) and self._as_tuple() == other._as_tuple()
 
     def __hash__(self) -> int:
         return hash(self._as_tuple())
@@ -97,7 +97,7 @@ class PerNodeValue:
         return isinstance(self.value, int)
 
     @property
-    def merge_sort_key(self) -> tuple[int, int, bool, TableValue]:
+    def last_writer_wins_key(self) -> tuple[int, int, bool, TableValue]:
         """The sort key that selects the newer of two replicas of this value in a merge; the higher
         one wins.
         """
@@ -113,7 +113,7 @@ class ScriptTableRecord:
         self,
         deleted_up_to_version: VersionAndNodeId = (0, 0),
         tombstone_expires_at_ms: int = 0,
-        node_values: tuple[PerNodeValue, ...] = (),
+        node_values: tuple[NodeShareOfTableValue, ...] = (),
     ) -> None:
         self.deleted_up_to_version = deleted_up_to_version
         self.tombstone_expires_at_ms = tombstone_expires_at_ms
@@ -128,7 +128,7 @@ class ScriptTableRecord:
     def __repr__(self) -> str:
         return f"ScriptRecord{self._as_tuple()}"
 
-    def _as_tuple(self) -> tuple[VersionAndNodeId, int, tuple[PerNodeValue, ...]]:
+    def _as_tuple(self) -> tuple[VersionAndNodeId, int, tuple[NodeShareOfTableValue, ...]]:
         return self.deleted_up_to_version, self.tombstone_expires_at_ms, self.node_values
 
     @property
@@ -164,7 +164,7 @@ class ScriptTableRecord:
         The value of a text record is the newest text. The value of a counter is the sum of the
         numbers written by all nodes.
         """
-        live = self.unexpired_node_values(now_ms)
+        live = self.unexpired_contributions(now_ms)
         if not live:
             return None
         part = live[-1]
@@ -175,7 +175,7 @@ class ScriptTableRecord:
             total += _int_or_zero(part.value)
         return total
 
-    def unexpired_node_values(self, now_ms: int) -> list[PerNodeValue]:
+    def unexpired_contributions(self, now_ms: int) -> list[NodeShareOfTableValue]:
         """Return the unexpired values that the individual nodes wrote to this record."""
         return [part for part in self.node_values if part.expires_at_ms > now_ms]
 
@@ -187,7 +187,7 @@ class ScriptTableRecord:
         `expires_at_ms` is the expiry time, and `node_version` is the version and node ID of this
         write.
         """
-        part = PerNodeValue(node_version, 1, expires_at_ms, value)
+        part = NodeShareOfTableValue(node_version, 1, expires_at_ms, value)
         cleared = self.as_tombstone((node_version[0], node_version[1] - 1), now_ms)
         return ScriptTableRecord(
             cleared.deleted_up_to_version, cleared.tombstone_expires_at_ms, (part,)
@@ -200,11 +200,11 @@ class ScriptTableRecord:
         `node_version`, a pair of version and node ID.
         """
         until_ms = self.tombstone_expires_at_ms
-        for part in self.unexpired_node_values(now_ms):
+        for part in self.unexpired_contributions(now_ms):
             until_ms = max(until_ms, part.expires_at_ms)
         return ScriptTableRecord(node_version, until_ms)
 
-    def incremented(
+    def with_counter_incremented(
         self,
         amount: int,
         expires_at_ms: int,
@@ -219,7 +219,7 @@ class ScriptTableRecord:
         counter keeps its expiry time, unless `reset_expiry` is True; this node's share then expires
         at `expires_at_ms`.
         """
-        live = self.unexpired_node_values(now_ms)
+        live = self.unexpired_contributions(now_ms)
         part = live[-1] if live else None
         if part is not None and isinstance(part.value, bytes):
             # an external program may have stored a number as text
@@ -239,18 +239,19 @@ class ScriptTableRecord:
             expires_at_ms = shared_expiry_ms if own_part is None else own_part.expires_at_ms
         if own_part is None:
             return self._with_node_value(
-                PerNodeValue(node_version, 1, expires_at_ms, _check_integer_range(amount)), live
+                NodeShareOfTableValue(node_version, 1, expires_at_ms, _check_integer_range(amount)),
+                live,
             )
         total = _check_integer_range(_int_or_zero(own_part.value) + amount)
         return self._with_node_value(
-            PerNodeValue(
+            NodeShareOfTableValue(
                 own_part.version_at_creation, own_part.change_count + 1, expires_at_ms, total
             ),
             live,
         )
 
     def _with_node_value(
-        self, new_value: PerNodeValue, unexpired_values: list[PerNodeValue]
+        self, new_value: NodeShareOfTableValue, unexpired_values: list[NodeShareOfTableValue]
     ) -> ScriptTableRecord:
         """Return a copy of the counter record in which `new_value` is added as one node's share of
         the count, or replaces that share.
@@ -291,8 +292,8 @@ class ScriptTableRecord:
         )
 
 
-def _precedence_in_merge(part: PerNodeValue) -> tuple[int, int, bool, TableValue]:
-    return part.merge_sort_key
+def _precedence_in_merge(part: NodeShareOfTableValue) -> tuple[int, int, bool, TableValue]:
+    return part.last_writer_wins_key
 
 
 def _check_integer_range(value: int) -> int:
@@ -305,7 +306,9 @@ def _int_or_zero(value: TableValue) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _sorted_node_values(parts: dict[VersionAndNodeId, PerNodeValue]) -> tuple[PerNodeValue, ...]:
+def _sorted_node_values(
+    parts: dict[VersionAndNodeId, NodeShareOfTableValue],
+) -> tuple[NodeShareOfTableValue, ...]:
     return tuple(parts[part] for part in sorted(parts)[-MAX_NODES_INCREMENTING_ONE_COUNTER:])
 
 
@@ -346,7 +349,7 @@ def decode_script_table_record(body: bytes) -> ScriptTableRecord:
         raise CorruptRecord("a table record is too short")
     p = body
     deleted_up_to = previous = (get_u64(p, 0), get_u16(p, 8))
-    parts: list[PerNodeValue] = []
+    parts: list[NodeShareOfTableValue] = []
     offset = _RECORD_HEADER_BYTES
     for _ in range(get_u16(p, 10)):
         start = offset + _NODE_VALUE_HEADER_BYTES
@@ -363,7 +366,9 @@ def decode_script_table_record(body: bytes) -> ScriptTableRecord:
             if size == _INTEGER_VALUE_MARKER
             else slice_bytes(body, start, end)
         )
-        parts.append(PerNodeValue(created, get_u32(p, offset + 12), get_u64(p, offset + 16), value))
+        parts.append(
+            NodeShareOfTableValue(created, get_u32(p, offset + 12), get_u64(p, offset + 16), value)
+        )
         offset, previous = end, created
     return ScriptTableRecord(deleted_up_to, get_u64(p, 12), tuple(parts))
 

@@ -22,14 +22,14 @@ cdef class ScriptTable:
     @cython.locals(storage_key=bytes, old_record=ScriptTableRecord, new_record=ScriptTableRecord)
     cdef ScriptTableRecord _update_record(self, object key, object update)
 
-cpdef ScriptTableRecord decode_or_empty_record(bytes body)
+cpdef ScriptTableRecord decode_record_or_default(bytes body)
 cdef object _validate_number(object value)
 cdef bint _commit_decoded_record(
-    SharedHashTable records, bytes name, unsigned long long commit_stamp, ScriptTableRecord record,
+    SharedHashTable records, bytes name, unsigned long long cas_token, ScriptTableRecord record,
     bytes body,
     object counters,
 ) except -1
 cpdef bint write_record_evicting_if_full(
-    SharedHashTable records, bytes name, unsigned long long commit_stamp, bytes body,
+    SharedHashTable records, bytes name, unsigned long long cas_token, bytes body,
     object counters,
 ) except -1

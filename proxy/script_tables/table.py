@@ -16,10 +16,10 @@ from proxy.limits.bounds import (
     MAX_SCRIPT_TABLE_VALUE_BYTES,
 )
 from proxy.limits.counters import LOCK_TIMEOUTS, SCRIPT_TABLE_EVICTIONS
-from proxy.script_tables.codec import ScriptRecordCodec
+from proxy.script_tables.codec import KeyValueRecordCodec
 from proxy.script_tables.record import (
     NEVER_EXPIRES,
-    PerNodeValue,
+    NodeShareOfTableValue,
     ScriptTableRecord,
     TableValue,
     VersionAndNodeId,
@@ -28,7 +28,7 @@ from proxy.script_tables.record import (
 )
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.process_table import Counters
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.sip.grammar import as_bytes
 from proxy.versions.hlc import HybridClock, version_timestamp_ms
 
@@ -38,14 +38,14 @@ _SWEEP_BATCH_SIZE: Final = 64
 # delay before checking whether a permanent value's tombstone can be dropped
 _TOMBSTONE_PURGE_CHECK_DELAY_MS: Final = 600_000
 _MAX_TTL_S: Final = 10**16  # maximum TTL, so that the expiry fits in 64 bits of milliseconds
-_SCRIPT_RECORD_CODEC: Final = ScriptRecordCodec()
+_SCRIPT_RECORD_CODEC: Final = KeyValueRecordCodec()
 _KEY_HASH_BYTES: Final = 16
 
 StrOrBytes = str | bytes
 RecordUpdateFunction = Callable[[ScriptTableRecord, VersionAndNodeId], ScriptTableRecord]
 
 
-class ScriptTableContext(NamedTuple):
+class KeyValueTableContext(NamedTuple):
     """What one process needs in order to use the policy's key-value tables: the node ID, the clocks
     and the statistics counters.
     """
@@ -62,9 +62,9 @@ class ScriptTable:
     def __init__(
         self,
         name: str,
-        records: ScriptRecordStore,
+        records: SharedKeyValueStore,
         default_ttl_s: int,
-        writer: ScriptTableContext,
+        writer: KeyValueTableContext,
     ) -> None:
         self.records = records
         self._before_write_hook: Callable[[], object] | None = None
@@ -85,20 +85,20 @@ class ScriptTable:
 
     def get(self, key: StrOrBytes, default: TableValue | None = None) -> TableValue | None:
         """Return the bytes or integer stored under `key`, or `default` if there is none."""
-        value = decode_or_empty_record(self.records.read(self._storage_key(key))).value(
+        value = decode_record_or_default(self.records.read(self._storage_key(key))).value(
             self._context.now_ms()
         )
         return default if value is None else value
 
     def get_with_expiry(self, key: StrOrBytes) -> tuple[TableValue, int] | None:
         """Return the value of `key` and its expiry in wall-clock ms, or None if absent."""
-        record = decode_or_empty_record(self.records.read(self._storage_key(key)))
+        record = decode_record_or_default(self.records.read(self._storage_key(key)))
         now_ms = self._context.now_ms()
         value = record.value(now_ms)
         return (
             None
             if value is None
-            else (value, record.unexpired_node_values(now_ms)[-1].expires_at_ms)
+            else (value, record.unexpired_contributions(now_ms)[-1].expires_at_ms)
         )
 
     def set(self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None) -> None:
@@ -142,7 +142,7 @@ class ScriptTable:
         expires_at_ms = self._expiry_ms(seconds, now_ms)
         updated = self._update_record(
             key,
-            lambda record, version: record.incremented(
+            lambda record, version: record.with_counter_incremented(
                 by, expires_at_ms, version, now_ms, reset_expiry
             ),
         )
@@ -152,10 +152,10 @@ class ScriptTable:
     def remove(self, key: StrOrBytes) -> bool:
         """Remove a key; return True if it had a value."""
         now_ms = self._context.now_ms()
-        record_parts: list[PerNodeValue] = []
+        record_parts: list[NodeShareOfTableValue] = []
 
         def to_tombstone(record: ScriptTableRecord, version: VersionAndNodeId) -> ScriptTableRecord:
-            record_parts[:] = record.unexpired_node_values(now_ms)
+            record_parts[:] = record.unexpired_contributions(now_ms)
             return record.as_tombstone(version, now_ms) if record_parts else record
 
         self._update_record(key, to_tombstone)
@@ -191,8 +191,8 @@ class ScriptTable:
             self._before_write_hook()
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body = self.records.read(storage_key)
-            commit_stamp = self.records.stamp_of_last_read_record
-            old_record = decode_or_empty_record(body)
+            cas_token = self.records.cas_token_of_last_read_record
+            old_record = decode_record_or_default(body)
             version = writer.clock.next_version(writer.now_ms(), old_record.newest_version)
             new_record = update(old_record, (version, writer.node_id))
             if new_record is old_record:
@@ -201,7 +201,7 @@ class ScriptTable:
                 if _commit_decoded_record(
                     self.records,
                     storage_key,
-                    commit_stamp,
+                    cas_token,
                     new_record,
                     encode_script_table_record(new_record),
                     writer.counters,
@@ -213,7 +213,7 @@ class ScriptTable:
         return new_record
 
 
-def decode_or_empty_record(body: bytes | None) -> ScriptTableRecord:
+def decode_record_or_default(body: bytes | None) -> ScriptTableRecord:
     """Decode a stored record; return an empty record if it is missing or corrupt."""
     try:
         return ScriptTableRecord() if body is None else decode_script_table_record(body)
@@ -248,9 +248,9 @@ def _validate_number(value: int) -> int:
 
 
 def write_record_evicting_if_full(
-    records: ScriptRecordStore,
+    records: SharedKeyValueStore,
     name: bytes,
-    commit_stamp: int,
+    cas_token: int,
     body: bytes | None,
     counters: Counters,
 ) -> bool:
@@ -263,21 +263,21 @@ def write_record_evicting_if_full(
     Args:
         records: The table in shared memory.
         name: The record's key.
-        commit_stamp: The stamp returned when the record was read (see `SharedHashTable.commit`).
+        cas_token: The token returned when the record was read (see `SharedHashTable.commit`).
         body: The encoded record, or None to delete it.
         counters: The statistics in which evictions are counted.
     """
     if body is None:
-        return records.commit(name, commit_stamp, None, 0, 0)
+        return records.commit(name, cas_token, None, 0, 0)
     return _commit_decoded_record(
-        records, name, commit_stamp, decode_script_table_record(body), body, counters
+        records, name, cas_token, decode_script_table_record(body), body, counters
     )
 
 
 def _commit_decoded_record(
-    records: ScriptRecordStore,
+    records: SharedKeyValueStore,
     name: bytes,
-    commit_stamp: int,
+    cas_token: int,
     record: ScriptTableRecord,
     body: bytes,
     counters: Counters,
@@ -293,9 +293,7 @@ def _commit_decoded_record(
         due_ms = record.latest_expiry_ms(check_at_ms)
     for _ in range(_MAX_EVICTIONS_PER_WRITE):
         try:
-            return records.commit(
-                name, commit_stamp, body, due_ms, int(len(record.node_values) > 0)
-            )
+            return records.commit(name, cas_token, body, due_ms, int(len(record.node_values) > 0))
         except TableFull:
             counters.add(SCRIPT_TABLE_EVICTIONS, 1)
             records.evict_soonest_expiring(name)
@@ -303,23 +301,23 @@ def _commit_decoded_record(
 
 
 def delete_expired_records(
-    records: ScriptRecordStore,
-    cutoffs: tuple[int, int, int],
+    records: SharedKeyValueStore,
+    expiry_cutoffs: tuple[int, int, int],
     now_ms: int,
-    between_batches: Callable[[], object],
+    on_batch_done: Callable[[], object],
 ) -> None:
     """Delete the expired and corrupt records of a script table.
 
-    `cutoffs` is the result of `SharedClusterState.expiry_cutoffs`, which says how long other nodes'
-    records and tombstones are kept. The callback `between_batches` is called after each batch of
-    records.
+    `expiry_cutoffs` is the result of `SharedClusterState.expiry_cutoffs`, which says how long other
+    nodes' records and tombstones are kept. The callback `on_batch_done` is called after each batch
+    of records.
     """
-    local_node, grace_s, tombstone_cutoff = cutoffs
+    local_node, grace_s, tombstone_cutoff = expiry_cutoffs
     for names in iter_batches(
         partial(records.scan_expired, now_ms - 1_000 * grace_s), _SWEEP_BATCH_SIZE
     ):
         for name in names:
-            body, commit_stamp = records.read_with_commit_stamp(name)
+            body, cas_token = records.read_with_cas_token(name)
             if body is None:
                 continue
             if not _SCRIPT_RECORD_CODEC.is_valid_body(
@@ -327,5 +325,5 @@ def delete_expired_records(
             ) or not _SCRIPT_RECORD_CODEC.copy_without_expired_entries(
                 body, local_node, now_ms // 1_000, grace_s, tombstone_cutoff
             ):
-                records.commit(name, commit_stamp, None, 0, 0)
-        between_batches()
+                records.commit(name, cas_token, None, 0, 0)
+        on_batch_done()

@@ -63,7 +63,7 @@ class FileBackedHashTable(SharedHashTable):
         arena = Arena.create(path, size)
         table = cls(arena, geometry, seed)
         _init_locks(table)
-        layout.write_header(
+        layout.write_file_header(
             *(arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION, geometry),
             seed=seed,
             boot_id=boot_id,
@@ -90,7 +90,7 @@ class FileBackedHashTable(SharedHashTable):
         return table
 
     @classmethod
-    def from_arena(cls, arena: Arena) -> Self:
+    def from_shared_memory(cls, arena: Arena) -> Self:
         """Return a table object for a shared memory mapping that other processes already use.
 
         No recovery is run, and the memory is not modified.
@@ -112,7 +112,7 @@ def open_table(
     geometry, size = layout.compute_table_layout(
         header.sizes_and_offsets[0], header.sizes_and_offsets[9]
     )
-    layout.raise_if_header_mismatch(
+    layout.raise_if_file_header_invalid(
         arena, geometry != header.sizes_and_offsets or size != arena.size
     )
     return table_class(arena, header.sizes_and_offsets, header.hash_seed)
@@ -198,10 +198,10 @@ def _repair_chains_and_mark_linked_slots(
         if table.arena.u32(link_offset) == 0:
             continue
         chain_dropped = table.repair_chain(bucket)
-        offset = table.slabs.read_linked_slot_offset(link_offset)
+        offset = table.slabs.follow_slot_pointer(link_offset)
         while offset != 0:
             linked_slots[offset >> 5] = 1
-            offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
+            offset = table.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         if chain_dropped:
             dropped += chain_dropped
             damaged_buckets[bucket] = 1 + min(chain_dropped, 254)
@@ -253,11 +253,11 @@ def _relink_record(table: SharedHashTable, slot_offset: int, bucket: int) -> boo
     if not table.is_valid_record(slot_offset, bucket):
         return False
     key = table.read_slot_key(slot_offset)
-    offset = table.slabs.read_linked_slot_offset(table.bucket_head_offset(bucket))
+    offset = table.slabs.follow_slot_pointer(table.bucket_head_offset(bucket))
     while offset != 0:
         if table.read_slot_key(offset) == key:
             return False
-        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
+        offset = table.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
     table.arena.put_u32(
         slot_offset + _SLOT_NEXT_LINK_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
     )

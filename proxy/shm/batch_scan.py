@@ -9,15 +9,15 @@ ItemT = TypeVar("ItemT")
 
 
 def iter_batches(
-    scan: Callable[[int, int], tuple[list[ItemT], int]], batch_size: int
+    scan_function: Callable[[int, int], tuple[list[ItemT], int]], batch_size: int
 ) -> Iterator[list[ItemT]]:
     """Yield the items of a shared table in batches of about `batch_size`.
 
-    `scan` is a cursor-based scan function such as `SharedHashTable.scan`.
+    `scan_function` is a cursor-based scan function such as `SharedHashTable.scan`.
     """
     cursor = 0
     while True:
-        batch, cursor = scan(cursor, batch_size)
+        batch, cursor = scan_function(cursor, batch_size)
         yield batch
         if cursor == 0:
             return

@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena, hash64
-from proxy.shm.changes cimport TableChangeRing
+from proxy.shm.changes cimport ChangeLogRingBuffer
 from proxy.shm.slabs cimport SlabAllocator
 
 cdef unsigned long long _MASK32
@@ -22,7 +22,7 @@ cdef class HashChains:
     cdef readonly size_t lock_stripes_offset, buckets_offset
     cdef readonly uint32_t lock_stripe_mask, bucket_mask, capacity
     cdef readonly uint64_t hash_seed
-    cdef readonly TableChangeRing change_ring
+    cdef readonly ChangeLogRingBuffer change_ring
     cdef readonly uint32_t table_id_in_change_ring
     cdef readonly uint64_t ring_position_of_last_write
     cdef size_t _offset_of_link_to_found_slot
@@ -38,8 +38,8 @@ cdef class HashChains:
     cdef size_t _find_slot(self, bytes key, uint32_t hash32) except? 2
     @cython.locals(offset="size_t")
     cdef size_t _find_slot_locked(self, bytes key, uint32_t hash32) except? 2
-    @cython.locals(commit_stamp="uint64_t")
-    cdef uint64_t _commit_stamp_of_record(self, size_t offset) except? 0
+    @cython.locals(cas_token="uint64_t")
+    cdef uint64_t _cas_token_of_record(self, size_t offset) except? 0
     cpdef bytes read_slot_key(self, size_t offset)
     cpdef uint32_t compute_record_checksum(self, size_t offset, size_t length) except? 0
     @cython.locals(key_length="size_t", length="size_t", size="size_t")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from proxy.errors import ShmError
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.slabs import SlabAllocator
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
@@ -54,13 +54,13 @@ class HashChains:
         self.buckets_offset = buckets_at
         self.hash_seed = hash_seed
         self.slabs = SlabAllocator(arena, lists_at, table_at, geometry[8], pages)
-        self.change_ring: TableChangeRing | None = None
+        self.change_ring: ChangeLogRingBuffer | None = None
         self.table_id_in_change_ring = 0
         self.ring_position_of_last_write = 0
         self._offset_of_link_to_found_slot = 0
         self._chain_steps_walked = 0
 
-    def enable_change_log(self, ring: TableChangeRing, table_id: int) -> None:
+    def enable_change_log(self, ring: ChangeLogRingBuffer, table_id: int) -> None:
         """Log every future write to this table in the change ring `ring`.
 
         `ring_position_of_last_write` then holds the ring position of the latest write.
@@ -86,9 +86,7 @@ class HashChains:
 
     def next_used_bucket(self, start: int, end: int) -> int:
         """Return the first bucket in `range(start, end)` that has a record; else `end`."""
-        while start < end and not self.slabs.read_linked_slot_offset(
-            self.bucket_head_offset(start)
-        ):
+        while start < end and not self.slabs.follow_slot_pointer(self.bucket_head_offset(start)):
             start += 1
         return start
 
@@ -119,7 +117,7 @@ class HashChains:
         link_offset = self.bucket_head_offset(hash32)
         key_length = len(key)
         steps = 0
-        offset = self.slabs.read_linked_slot_offset(link_offset)
+        offset = self.slabs.follow_slot_pointer(link_offset)
         while offset != 0:
             if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size_at_offset(offset) == 0:
                 return _CORRUPT_CHAIN_SENTINEL
@@ -131,7 +129,7 @@ class HashChains:
                 break
             steps += 1
             link_offset = offset + _SLOT_NEXT_LINK_OFFSET
-            offset = self.slabs.read_linked_slot_offset(link_offset)
+            offset = self.slabs.follow_slot_pointer(link_offset)
         self._offset_of_link_to_found_slot = link_offset
         self._chain_steps_walked = steps
         return offset
@@ -145,9 +143,9 @@ class HashChains:
                 raise ShmError(f"{self.arena.path}: a bucket is damaged beyond repair")
         return offset
 
-    def _commit_stamp_of_record(self, offset: int) -> int:
-        commit_stamp = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
-        return commit_stamp << 32 | offset >> 5
+    def _cas_token_of_record(self, offset: int) -> int:
+        cas_token = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
+        return cas_token << 32 | offset >> 5
 
     def read_slot_key(self, offset: int) -> bytes:
         """Return the key of the record in the slot at `offset`."""
@@ -199,15 +197,15 @@ class HashChains:
             if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
                 continue  # most buckets of a sparse table are empty
             self.repair_chain(bucket)
-            offset = self.slabs.read_linked_slot_offset(self.bucket_head_offset(bucket))
+            offset = self.slabs.follow_slot_pointer(self.bucket_head_offset(bucket))
             while offset != 0:
                 records += 1
                 gauge_sum += self.arena.u32(offset + _SLOT_STATISTICS_VALUE_OFFSET)
-                offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
+                offset = self.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         self.arena.put_u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET, records)
         self.arena.put_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, gauge_sum)
         if self.change_ring is not None:  # records were dropped, or a crashed writer logged nothing
-            self.change_ring.append_change_of_lock_stripe(self.table_id_in_change_ring, stripe)
+            self.change_ring.mark_lock_stripe_dirty(self.table_id_in_change_ring, stripe)
         return 0
 
     def repair_chain(self, bucket: int) -> int:
@@ -218,7 +216,7 @@ class HashChains:
         link_offset = self.bucket_head_offset(bucket)
         steps = 0
         dropped = 0
-        offset = self.slabs.read_linked_slot_offset(link_offset)
+        offset = self.slabs.follow_slot_pointer(link_offset)
         while offset != 0:
             if self.is_valid_record(offset, bucket):
                 link_offset = offset + _SLOT_NEXT_LINK_OFFSET
@@ -234,7 +232,7 @@ class HashChains:
             if steps > 2 * _MAX_CHAIN_LENGTH:
                 self.arena.put_u32(self.bucket_head_offset(bucket), 0)
                 return dropped + 1
-            offset = self.slabs.read_linked_slot_offset(link_offset)
+            offset = self.slabs.follow_slot_pointer(link_offset)
         return dropped
 
     def recount_records(self) -> int:

@@ -9,8 +9,8 @@ from proxy.shm.changes import (
     ENTRY_NOT_YET_WRITTEN,
     ENTRY_OVERWRITTEN,
     ENTRY_SKIPPED,
-    TableChangeRing,
-    count_ring_slots_for_key,
+    ChangeLogRingBuffer,
+    change_log_entry_size_in_slots,
 )
 
 STALLED_WRITER_TIMEOUT_MS = 20  # wait for a stalled writer to publish a reserved entry
@@ -51,28 +51,28 @@ class TableChange:
         return f"<Change of {self.key or self.lock_stripe_index!r} in table {self.table}>"
 
 
-def make_table_change(table: int, key: bytes, stripe: int = -1) -> TableChange:
+def make_change_log_entry(table: int, key: bytes, lock_stripe: int = -1) -> TableChange:
     """Create a `TableChange`, the notification that a record in a shared table was written.
 
     The constructor is bypassed for speed, because every REGISTER needs such an object.
 
-    If `stripe` is 0 or more, any record under the lock with that index may have changed.
+    If `lock_stripe` is 0 or more, any record under the lock with that index may have changed.
     """
     change = TableChange.__new__(TableChange)
     change.table = table
     change.key = key
-    change.lock_stripe_index = stripe
+    change.lock_stripe_index = lock_stripe
     return change
 
 
-class ChangeReader:
+class TableChangeLogReader:
     """One process's read position in the change ring, the shared log of table writes.
 
     If writers overwrite entries before they are read, `has_missed_changes` is set until
     `skip_to_ring_head` is called.
     """
 
-    def __init__(self, ring: TableChangeRing) -> None:
+    def __init__(self, ring: ChangeLogRingBuffer) -> None:
         self.ring = ring
         self.position = ring.head_position
         self.has_missed_changes = False
@@ -90,7 +90,7 @@ class ChangeReader:
         self.has_missed_changes = False
         self._writer_stalled_since_ms = -1
 
-    def read_changes(self, limit: int, now_ms: int) -> list[TableChange]:
+    def encode_unread_changes(self, limit: int, now_ms: int) -> list[TableChange]:
         """Return the next unread table changes from the shared change log, at most `limit`.
 
         Fewer are returned if the log has no more entries, or if writers have overwritten unread
@@ -104,9 +104,11 @@ class ChangeReader:
                 break
             if state == _ENTRY_ANY_RECORD_IN_STRIPE_CHANGED:
                 stripe = int.from_bytes(ring.last_read_key, "little")
-                table_changes.append(make_table_change(ring.last_read_table_id, b"", stripe))
+                table_changes.append(make_change_log_entry(ring.last_read_table_id, b"", stripe))
             else:
-                table_changes.append(make_table_change(ring.last_read_table_id, ring.last_read_key))
+                table_changes.append(
+                    make_change_log_entry(ring.last_read_table_id, ring.last_read_key)
+                )
         return table_changes
 
     def read_next_entry(self, now_ms: int) -> int:
@@ -147,7 +149,7 @@ class ChangeReader:
         `key` is the record's key and `end_position` is the log position after the entry. Return
         False and do nothing if that entry is not the next unread one.
         """
-        if self.position + count_ring_slots_for_key(key) != end_position:
+        if self.position + change_log_entry_size_in_slots(key) != end_position:
             return False
         self.position = end_position
         return True

@@ -17,7 +17,7 @@ cdef int _ENTRY_ANY_RECORD_IN_STRIPE_CHANGED, _ENTRY_SKIPPED, _ENTRY_OVERWRITTEN
 
 
 @cython.final
-cdef class TableChangeRing:
+cdef class ChangeLogRingBuffer:
     cdef readonly Arena arena
     cdef readonly uint64_t ring_slot_count, next_read_position, last_appended_position
     cdef readonly uint32_t last_read_table_id
@@ -25,7 +25,7 @@ cdef class TableChangeRing:
     cdef uint64_t _cached_head_position
 
     cpdef uint64_t append_change(self, uint32_t table_id, bytes key) except? 0
-    cpdef uint64_t append_change_of_lock_stripe(self, uint32_t table_id, uint32_t stripe) except? 0
+    cpdef uint64_t mark_lock_stripe_dirty(self, uint32_t table_id, uint32_t stripe) except? 0
     @cython.locals(
         size="size_t", slot_count="uint64_t", attempt="int", position="uint64_t", offset="size_t",
         slot_header="uint64_t",
@@ -54,4 +54,4 @@ cdef class TableChangeRing:
 
 
 @cython.locals(size="size_t")
-cpdef uint64_t count_ring_slots_for_key(bytes key) except 0
+cpdef uint64_t change_log_entry_size_in_slots(bytes key) except 0

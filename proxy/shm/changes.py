@@ -47,7 +47,7 @@ FILE_LAYOUT_DESCRIPTION = (
 KEY_LENGTH_MARKING_LOCK_STRIPE = 0xFFFF  # special key length: the key is a stripe number
 MAX_KEY_BYTES = 1_000
 MAX_RING_READERS = 4
-# Results of `TableChangeRing.read_entry`.
+# Results of `ChangeLogRingBuffer.read_entry`.
 ENTRY_NOT_YET_WRITTEN = 0  # no entry yet
 ENTRY_RECORD_CHANGED = 1  # the key of a changed record
 ENTRY_ANY_RECORD_IN_STRIPE_CHANGED = 2  # a stripe number: any of its records may have changed
@@ -82,7 +82,7 @@ _MAX_APPEND_ATTEMPTS = 8
 _RING_SLOT_STATE_BIT_COUNT = 2
 
 
-class TableChangeRing:
+class ChangeLogRingBuffer:
     """A lock-free ring buffer in shared memory that logs which table records were written.
 
     Other processes read it to replicate the records or store them in a database. Positions count
@@ -99,28 +99,28 @@ class TableChangeRing:
         self.ring_slot_count = (arena.size - _RING_DATA_OFFSET) // _RING_SLOT_BYTES
 
     @staticmethod
-    def create(path: str | None = None, units: int = 65_536) -> TableChangeRing:
-        """Create an empty change ring with room for `units` 64-byte slots, a power of two. It is in
-        anonymous shared memory if `path` is None.
+    def create(path: str | None = None, slot_count: int = 65_536) -> ChangeLogRingBuffer:
+        """Create an empty change ring with room for `slot_count` 64-byte slots, a power of two. It
+        is in anonymous shared memory if `path` is None.
         """
-        if units < 64 or units & (units - 1):
-            raise ShmError(f"the change ring's size must be a power of two >= 64, not {units}")
-        total = _RING_DATA_OFFSET + units * _RING_SLOT_BYTES
+        if slot_count < 64 or slot_count & (slot_count - 1):
+            raise ShmError(f"the change ring's size must be a power of two >= 64, not {slot_count}")
+        total = _RING_DATA_OFFSET + slot_count * _RING_SLOT_BYTES
         arena = layout.allocate_shared_file(path, total)
         arena.cache_as_single_pages()
         # start at the second lap, so that unwritten slots precede every position
-        arena.put_u64(_RING_HEAD_OFFSET, units)
-        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (units,))
-        return TableChangeRing(arena)
+        arena.put_u64(_RING_HEAD_OFFSET, slot_count)
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (slot_count,))
+        return ChangeLogRingBuffer(arena)
 
     @staticmethod
-    def from_arena(arena: Arena) -> TableChangeRing:
+    def from_shared_memory(arena: Arena) -> ChangeLogRingBuffer:
         """Return the change ring in an existing mapping, without modifying it."""
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena, _RING_DATA_OFFSET + header.sizes_and_offsets[0] * _RING_SLOT_BYTES != arena.size
         )
-        return TableChangeRing(arena)
+        return ChangeLogRingBuffer(arena)
 
     # -- writers ---------------------------------------------------------------------------------
 
@@ -130,7 +130,7 @@ class TableChangeRing:
         """
         return self._append(table_id, len(key), key)
 
-    def append_change_of_lock_stripe(self, table_id: int, stripe: int) -> int:
+    def mark_lock_stripe_dirty(self, table_id: int, stripe: int) -> int:
         """Log that any record in a stripe (the buckets that share one lock) may have changed.
 
         Return the ring position after the new entry.
@@ -141,7 +141,7 @@ class TableChangeRing:
         size = len(key)
         if size > _MAX_KEY_BYTES:
             return self._record_lost_change()
-        slot_count = count_ring_slots_for_key(key)
+        slot_count = change_log_entry_size_in_slots(key)
         for _attempt in range(_MAX_APPEND_ATTEMPTS):
             position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, slot_count)
             offset = self._ring_slot_offset(position)
@@ -240,7 +240,7 @@ class TableChangeRing:
             position, table, length, key
         ):
             return _ENTRY_OVERWRITTEN
-        self.next_read_position = position + count_ring_slots_for_key(key)
+        self.next_read_position = position + change_log_entry_size_in_slots(key)
         self.last_read_table_id = table
         self.last_read_key = key
         return (
@@ -337,7 +337,7 @@ class TableChangeRing:
         return _READER_STATES_OFFSET + reader * _CACHE_LINE_BYTES
 
 
-def count_ring_slots_for_key(key: bytes) -> int:
+def change_log_entry_size_in_slots(key: bytes) -> int:
     """Return how many 64-byte slots the change log entry for a record key occupies."""
     size = len(key)
     return (

@@ -22,7 +22,7 @@ class DialogTable(FileBackedHashTable):
     FILE_TYPE_TAG = b"dialog"
     EXPECTED_BYTES_PER_RECORD = 1_500
 
-    def begin_dialog_id_epoch(self, now: int) -> int:
+    def reseed_dialog_id_generator(self, now: int) -> int:
         """Choose and return a new epoch, the number that keeps dialog IDs unique across restarts.
 
         The new epoch is `now` (in seconds) or the stored epoch plus one, whichever is higher. Call
@@ -35,7 +35,7 @@ class DialogTable(FileBackedHashTable):
         self.arena.put_u32(_DIALOG_ID_EPOCH_OFFSET, epoch)
         return epoch
 
-    def dialog_id_epoch(self) -> int:
+    def dialog_id_generator_seed(self) -> int:
         """Return the number, chosen at startup, that keeps dialog IDs unique across restarts."""
         return self.arena.u32(_DIALOG_ID_EPOCH_OFFSET)
 
@@ -87,7 +87,7 @@ class DialogTable(FileBackedHashTable):
             active += gauge_sum >> 16
         return early, active
 
-    def bucket_records(self, hash32: int) -> list[tuple[bytes, bytes, int]]:
+    def records_in_hash_bucket(self, hash32: int) -> list[tuple[bytes, bytes, int]]:
         """Return (key, encoded record, expiry time) for every dialog in the hash bucket that the
         key hash `hash32` selects.
         """

@@ -9,7 +9,7 @@ cdef int _SHIFT_FROM_HASH_TO_SLOT_INDEX
 
 
 @cython.final
-cdef class DrainingWorkerCalls:
+cdef class CallIdsOfDrainingWorker:
     cdef readonly Arena arena
     cdef readonly Py_ssize_t used_slot_count
 

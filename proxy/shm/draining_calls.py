@@ -27,7 +27,7 @@ _SLOT_FREE = 0
 _SLOT_TOMBSTONE = 1
 
 
-class DrainingWorkerCalls:
+class CallIdsOfDrainingWorker:
     """The Call-IDs that a worker still handles while it is draining before it exits.
 
     Other workers consult this shared set of hashes to pass it the messages of those calls.
@@ -39,32 +39,32 @@ class DrainingWorkerCalls:
         self.used_slot_count = 0
 
     @staticmethod
-    def create(path: str | None = None) -> DrainingWorkerCalls:
+    def create(path: str | None = None) -> CallIdsOfDrainingWorker:
         """Create an empty set of Call-ID hashes in the file `path`, or in anonymous shared memory
         if `path` is None.
         """
         size = _HASH_TABLE_OFFSET + _HASH_TABLE_BYTES
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (HASH_SLOT_COUNT,))
-        return DrainingWorkerCalls(arena)
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (HASH_SLOT_COUNT,))
+        return CallIdsOfDrainingWorker(arena)
 
     @staticmethod
-    def open_shared(path: str) -> DrainingWorkerCalls:
+    def open_shared(path: str) -> CallIdsOfDrainingWorker:
         """Open the file of a draining worker's Call-ID hashes, which another process created."""
-        return DrainingWorkerCalls.from_arena(Arena.open_shared(path))
+        return CallIdsOfDrainingWorker.from_shared_memory(Arena.open_shared(path))
 
     @staticmethod
-    def from_arena(arena: Arena) -> DrainingWorkerCalls:
+    def from_shared_memory(arena: Arena) -> CallIdsOfDrainingWorker:
         """Open the set of a draining worker's Call-ID hashes in shared memory that is already
         mapped. The file header is checked, and nothing is written.
         """
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             header.sizes_and_offsets[0] != HASH_SLOT_COUNT
             or arena.size != _HASH_TABLE_OFFSET + _HASH_TABLE_BYTES,
         )
-        return DrainingWorkerCalls(arena)
+        return CallIdsOfDrainingWorker(arena)
 
     def clear(self) -> None:
         """Remove all entries. No process may be reading the set."""

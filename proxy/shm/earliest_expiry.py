@@ -43,12 +43,12 @@ def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
     Return 0 if the bucket is corrupt, so that the expiry scan runs at once and repairs it.
     """
     earliest = _NO_EXPIRY
-    offset = table.slabs.read_linked_slot_offset(table.bucket_head_offset(bucket))
+    offset = table.slabs.follow_slot_pointer(table.bucket_head_offset(bucket))
     steps = 0
     while offset != 0 and steps < _MAX_CHAIN_LENGTH:
         if table.slabs.slot_size_at_offset(offset) == 0:
             return 0
         earliest = min(earliest, table.arena.u64(offset + _SLOT_EXPIRY_OFFSET))
         steps += 1
-        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
+        offset = table.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
     return earliest

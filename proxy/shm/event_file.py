@@ -49,14 +49,14 @@ class EventRingFile:
 
         Raise ShmError if the file is invalid or another process has it open for writing.
         """
-        ring = EventRing.from_arena(Arena.open_exclusive(path))
+        ring = EventRing.from_shared_memory(Arena.open_exclusive(path))
         ring.repair_index_after_crash()
         return cls(ring)
 
     @classmethod
     def open_shared(cls, path: str) -> Self:
         """Open an event file for reading."""
-        return cls(EventRing.from_arena(Arena.open_shared(path)))
+        return cls(EventRing.from_shared_memory(Arena.open_shared(path)))
 
     @property
     def file_size_bytes(self) -> int:
@@ -69,7 +69,7 @@ class EventRingFile:
         """
         position = self.ring_buffer.newest_position_in_bucket(bucket)
         while self.ring_buffer.has_event(position):
-            previous = self.ring_buffer.previous_position_in_bucket(position, bucket)
+            previous = self.ring_buffer.previous_event_in_hash_chain(position, bucket)
             body = self.ring_buffer.read_body(position)
             if not body:
                 return

@@ -37,7 +37,7 @@ cdef class EventRing:
     cpdef bint has_event(self, uint64_t position) except -1
     cpdef uint64_t newest_position_in_bucket(self, unsigned int bucket) except? 1
     @cython.locals(offset=size_t, field=int, distance=uint64_t)
-    cpdef uint64_t previous_position_in_bucket(
+    cpdef uint64_t previous_event_in_hash_chain(
         self, uint64_t position, unsigned int bucket
     ) except? 1
     @cython.locals(size=uint64_t, body=bytes)
@@ -50,10 +50,10 @@ cdef class EventRing:
     cpdef size_t file_offset(self, uint64_t position) except? 1
 
 
-cpdef unsigned int bucket_for_search_key(bytes name) except? 4294967295
+cpdef unsigned int search_index_bucket(bytes search_term) except? 4294967295
 @cython.locals(value=uint64_t, byte=int)
-cpdef unsigned int bucket_for_search_key_in_slice(
+cpdef unsigned int search_index_bucket_of_bytes(
     const unsigned char *data, Py_ssize_t offset, Py_ssize_t end
 ) noexcept
-cpdef bytes normalize_search_key(bytes name)
+cpdef bytes normalize_search_term(bytes search_term)
 cpdef bytes strip_port(bytes source)

@@ -69,11 +69,11 @@ class EventRing:
             _WRITE_POSITION_OFFSET, ring.capacity_bytes
         )  # position 0 is reserved to mean "none"
         ring.arena.put_u64(_OLDEST_EVENT_POSITION_OFFSET, ring.capacity_bytes)
-        layout.write_header(ring.arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, ())
+        layout.write_file_header(ring.arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, ())
         return ring
 
     @staticmethod
-    def from_arena(arena: Arena) -> EventRing:
+    def from_shared_memory(arena: Arena) -> EventRing:
         """Return the event ring in an existing mapping."""
         layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         return EventRing(arena)
@@ -158,7 +158,7 @@ class EventRing:
         """
         return self.arena.u64(_INDEX_BUCKETS_OFFSET + 8 * bucket)
 
-    def previous_position_in_bucket(self, position: int, bucket: int) -> int:
+    def previous_event_in_hash_chain(self, position: int, bucket: int) -> int:
         """Return the position of the next older event in the same index bucket; 0 if none.
 
         That event may already have been overwritten.
@@ -208,17 +208,17 @@ class EventRing:
         return _RING_DATA_OFFSET + position % self.capacity_bytes
 
 
-def bucket_for_search_key(name: bytes) -> int:
+def search_index_bucket(search_term: bytes) -> int:
     """Return the bucket of the event history's search index in which a user, number, host or
     Call-ID is listed.
     """
-    return bucket_for_search_key_in_slice(name, 0, len(name))
+    return search_index_bucket_of_bytes(search_term, 0, len(search_term))
 
 
-def bucket_for_search_key_in_slice(data: bytes, offset: int, end: int) -> int:
+def search_index_bucket_of_bytes(data: bytes, offset: int, end: int) -> int:
     """Return the search index bucket for the user, number, host or Call-ID in `data[offset:end]`.
 
-    Letter case, the domain and a leading "+" are ignored, as in `normalize_search_key`.
+    Letter case, the domain and a leading "+" are ignored, as in `normalize_search_term`.
     """
     value = _FNV_OFFSET_BASIS
     if offset < end and data[offset] == _PLUS_SIGN:
@@ -230,11 +230,11 @@ def bucket_for_search_key_in_slice(data: bytes, offset: int, end: int) -> int:
     return mix64(value) & _BUCKET_INDEX_MASK
 
 
-def normalize_search_key(name: bytes) -> bytes:
+def normalize_search_term(search_term: bytes) -> bytes:
     """Normalise a user, number, host or Call-ID for searching the event history. The result is in
     lower case, without a domain or a leading "+".
     """
-    return name.partition(b"@")[0].removeprefix(b"+").lower()
+    return search_term.partition(b"@")[0].removeprefix(b"+").lower()
 
 
 def strip_port(source: bytes) -> bytes:

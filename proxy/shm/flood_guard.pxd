@@ -23,7 +23,7 @@ cdef class FloodGuard:
 
     @cython.locals(verdict=int)
     cpdef bint should_drop(self, uint64_t source) except *
-    cpdef bint may_check_for_emergency_call(self) except *
+    cpdef bint consume_emergency_call_check_budget(self) except *
     @cython.locals(second=uint64_t)
     cpdef bint is_allowed_emergency_call(self, bytes datagram) except *
     cpdef count_drop(self)

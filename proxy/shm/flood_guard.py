@@ -61,7 +61,7 @@ class FloodGuard:
             self.on_limit_exceeded(source, self.now_ms)
         return verdict & _VERDICT_BIT_SOURCE_BANNED != 0
 
-    def may_check_for_emergency_call(self) -> bool:
+    def consume_emergency_call_check_budget(self) -> bool:
         """Return True if one more datagram from a banned source may be checked for an emergency
         call.
 

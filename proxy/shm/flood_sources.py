@@ -86,7 +86,7 @@ class FloodSourceTable:
             bucket_count *= 2
         size = _BUCKETS_OFFSET + bucket_count * _BUCKET_BYTES
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(
+        layout.write_file_header(
             arena,
             FILE_TYPE_TAG,
             FILE_LAYOUT_DESCRIPTION,
@@ -98,13 +98,13 @@ class FloodSourceTable:
         )
 
     @staticmethod
-    def from_arena(arena: Arena) -> FloodSourceTable:
+    def from_shared_memory(arena: Arena) -> FloodSourceTable:
         """Open the flood table that already exists in the shared memory `arena`, without modifying
         it.
         """
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         bucket_count, interval_ms, limit = header.sizes_and_offsets[:3]
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             _BUCKETS_OFFSET + bucket_count * _BUCKET_BYTES != arena.size
             or interval_ms < 1

@@ -21,7 +21,7 @@ cdef class FlowTable:
 
     @cython.locals(slot=uint64_t)
     cpdef bint is_open(self, uint64_t flow_id) except *
-    cpdef mark_registered(self, uint64_t flow_id)
+    cpdef mark_flow_as_used_by_registration(self, uint64_t flow_id)
     cpdef bint has_registration(self, uint64_t flow_id) except *
 
 
@@ -31,7 +31,7 @@ cdef class FlowTables:
 
     @cython.locals(process_index=Py_ssize_t, table=FlowTable)
     cpdef bint is_open(self, uint64_t flow_id) except *
-    cpdef mark_registered(self, uint64_t flow_id)
+    cpdef mark_flow_as_used_by_registration(self, uint64_t flow_id)
 
 
 cdef size_t _slot_offset(uint64_t slot) noexcept

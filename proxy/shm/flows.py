@@ -62,27 +62,28 @@ class FlowTable:
         self.process_index = process_index
 
     @staticmethod
-    def create(process_index: int, serial: int) -> FlowTable:
+    def create(process_index: int, initial_flow_serial: int) -> FlowTable:
         """Create an empty table of TCP, TLS and WebSocket connections in anonymous shared memory.
 
         Args:
             process_index: The index of the streams process, which handles these connections.
-            serial: An arbitrary start value for the serial number that makes each flow ID unique.
+            initial_flow_serial: An arbitrary start value for the serial number that makes each flow
+            ID unique.
         """
         arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + _MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
-        layout.write_header(
+        layout.write_file_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (_MAX_FLOWS_PER_PROCESS, process_index)
         )
-        arena.put_u32(_LAST_FLOW_SERIAL_OFFSET, serial & _MASK32)
+        arena.put_u32(_LAST_FLOW_SERIAL_OFFSET, initial_flow_serial & _MASK32)
         return FlowTable(arena, process_index)
 
     @staticmethod
-    def from_arena(arena: Arena) -> FlowTable:
+    def from_shared_memory(arena: Arena) -> FlowTable:
         """Return the flow table in an existing mapping, without modifying it."""
         slots, process_index = layout.read_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
         ).sizes_and_offsets[:2]
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             slots != _MAX_FLOWS_PER_PROCESS
             or arena.size != _FLOW_SLOTS_OFFSET + _MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES,
@@ -97,14 +98,14 @@ class FlowTable:
         The owner is a streams process, which handles TCP, TLS and WebSocket connections. It calls
         this when it starts.
         """
-        self.set_streams_process_state(STREAMS_PROCESS_STATE_STOPPED)
+        self.set_owner_process_state(STREAMS_PROCESS_STATE_STOPPED)
         self.arena.zero(
             _FLOW_SLOTS_OFFSET, self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET) * _FLOW_SLOT_BYTES
         )
         self.arena.put_u32(_SLOT_HIGH_WATER_MARK_OFFSET, 0)
-        self.set_streams_process_state(STREAMS_PROCESS_STATE_ACCEPTING)
+        self.set_owner_process_state(STREAMS_PROCESS_STATE_ACCEPTING)
 
-    def set_streams_process_state(self, state: int) -> None:
+    def set_owner_process_state(self, state: int) -> None:
         """Set the state of the streams process, which handles the connections in this table.
 
         `STREAMS_PROCESS_STATE_ACCEPTING` means that the process accepts connections.
@@ -152,7 +153,7 @@ class FlowTable:
     # -- used by any process -------------------------------------------------------------------
 
     @property
-    def streams_process_state(self) -> int:
+    def owner_process_state(self) -> int:
         """The state of the streams process, which handles the connections in this table.
 
         It is `STREAMS_PROCESS_STATE_ACCEPTING` or `STREAMS_PROCESS_STATE_STOPPED`.
@@ -169,14 +170,14 @@ class FlowTable:
             return False
         return 0 < self.arena.u32(_slot_offset(slot)) == flow_id & _MASK32
 
-    def accepts_responses(self, flow_id: int) -> bool:
+    def can_send_responses(self, flow_id: int) -> bool:
         """Return True if responses can still be sent on this flow (open or half-closed)."""
         if self.is_open(flow_id):
             return True
         slot = flow_id >> 32 & _SLOT_INDEX_MASK
         if (
             slot >= _MAX_FLOWS_PER_PROCESS
-            or self.streams_process_state == STREAMS_PROCESS_STATE_STOPPED
+            or self.owner_process_state == STREAMS_PROCESS_STATE_STOPPED
         ):
             return False
         return (
@@ -185,7 +186,7 @@ class FlowTable:
             == flow_id & _MASK32
         )
 
-    def mark_registered(self, flow_id: int) -> None:
+    def mark_flow_as_used_by_registration(self, flow_id: int) -> None:
         """Record that a contact has registered over this open flow."""
         self.arena.put_u32(
             _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _SERIAL_IF_REGISTERED_OFFSET,
@@ -207,7 +208,7 @@ class FlowTable:
         """
         slot_count = (
             self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET)
-            if self.streams_process_state != STREAMS_PROCESS_STATE_STOPPED
+            if self.owner_process_state != STREAMS_PROCESS_STATE_STOPPED
             else 0
         )
         return [flow for slot in range(slot_count) if (flow := self._read_flow(slot)) is not None]
@@ -250,18 +251,18 @@ class FlowTables:
         table: FlowTable = self.tables[process_index]
         return table.is_open(flow_id)
 
-    def accepts_responses(self, flow_id: int) -> bool:
+    def can_send_responses(self, flow_id: int) -> bool:
         """Return True if responses can still be sent on this flow (open or half-closed)."""
         process_index = flow_id >> 56
-        return process_index < len(self.tables) and self.tables[process_index].accepts_responses(
+        return process_index < len(self.tables) and self.tables[process_index].can_send_responses(
             flow_id
         )
 
-    def mark_registered(self, flow_id: int) -> None:
+    def mark_flow_as_used_by_registration(self, flow_id: int) -> None:
         """Record that a contact has registered over this flow, if it is open."""
         if self.is_open(flow_id):
             table: FlowTable = self.tables[flow_id >> 56]
-            table.mark_registered(flow_id)
+            table.mark_flow_as_used_by_registration(flow_id)
 
 
 def _slot_offset(slot: int) -> int:

@@ -95,16 +95,16 @@ class GatewayTable:
         size = _ROWS_OFFSET + rows * _ROW_BYTES
         arena = layout.allocate_shared_file(path, size)
         arena.init_lock(_LOCK_OFFSET)
-        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (rows,))
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (rows,))
         return GatewayTable(arena, rows)
 
     @staticmethod
-    def from_arena(arena: Arena) -> GatewayTable:
+    def from_shared_memory(arena: Arena) -> GatewayTable:
         """Return the gateway table in an existing mapping, without modifying it."""
         rows = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[
             0
         ]
-        layout.raise_if_header_mismatch(arena, _ROWS_OFFSET + rows * _ROW_BYTES != arena.size)
+        layout.raise_if_file_header_invalid(arena, _ROWS_OFFSET + rows * _ROW_BYTES != arena.size)
         return GatewayTable(arena, rows)
 
     @property
@@ -120,12 +120,12 @@ class GatewayTable:
         """The number of attempts to load the gateway tables from the database."""
         return self.arena.u64(_DB_LOAD_ATTEMPTS_OFFSET)
 
-    def publish_db_gateway_list_version(self, generation: int) -> None:
+    def publish_gateway_list_version(self, version: int) -> None:
         """Tell all processes which file holds the gateways most recently loaded from the database.
 
-        `generation` is the version number of that file.
+        `version` is the version number of that file.
         """
-        self.arena.put_u64(_GATEWAY_LIST_VERSION_OFFSET, generation)
+        self.arena.put_u64(_GATEWAY_LIST_VERSION_OFFSET, version)
 
     def count_db_load_attempt(self) -> None:
         """Count an attempt to load the gateway tables, whether or not it succeeded."""

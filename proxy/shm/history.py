@@ -13,8 +13,8 @@ from proxy.shm import history_codec
 from proxy.shm.event_file import EventRingFile, split_text_fields
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
-    bucket_for_search_key,
-    normalize_search_key,
+    normalize_search_term,
+    search_index_bucket,
     strip_port,
 )
 from proxy.shm.history_codec import (
@@ -25,8 +25,8 @@ from proxy.shm.history_codec import (
     add_answered_call_to_history,
     append_event,
     encode_event,
+    find_similar_recent_events,
     is_answered_call,
-    list_repeats_and_copies_of_event,
 )
 
 _EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
@@ -171,10 +171,10 @@ class HistoryEvent(NamedTuple):
     def search_keys(self) -> tuple[bytes, bytes, bytes, bytes]:
         """The search keys of the event: user, other party, source host and Call-ID."""
         return (
-            normalize_search_key(self.user),
-            normalize_search_key(self.callee_aor),
+            normalize_search_term(self.user),
+            normalize_search_term(self.callee_aor),
             strip_port(self.source),
-            normalize_search_key(self.call_id),
+            normalize_search_term(self.call_id),
         )
 
     def matches_search(self, text: bytes) -> bool:
@@ -182,9 +182,9 @@ class HistoryEvent(NamedTuple):
         users = (self.user, self.callee_aor, self.account, self.transferred_by)
         if text in (*users, self.source, self.call_id):
             return True
-        return b"@" not in text and normalize_search_key(text) in (
+        return b"@" not in text and normalize_search_term(text) in (
             *self.search_keys,
-            *map(normalize_search_key, users[2:]),
+            *map(normalize_search_term, users[2:]),
         )
 
     def is_duplicate_of(self, earlier: HistoryEvent) -> bool:
@@ -210,7 +210,7 @@ class HistoryEvent(NamedTuple):
             and 0 <= self.at_ms - earlier.at_ms < _REPEAT_MERGE_WINDOW_MS
         )
 
-    def should_replace(self, earlier: HistoryEvent) -> bool:
+    def supersedes_call_attempt(self, earlier: HistoryEvent) -> bool:
         """Return True if this event should overwrite `earlier`, a previous attempt at the same
         call.
 
@@ -234,7 +234,7 @@ def _last_occurrence_ms(body: bytes) -> int:
     return int(at_ms + until_s * 1_000)
 
 
-class History(EventRingFile):
+class CallAndRegistrationHistory(EventRingFile):
     """The file of registration and call events, searchable by participant."""
 
     def add(self, event: HistoryEvent) -> bool:
@@ -250,7 +250,7 @@ class History(EventRingFile):
             len(body) >= _EVENT_STRUCT.size + MAX_BYTES_PER_TEXT_FIELD
         ):  # a text field may have been truncated
             event = HistoryEvent.decode(body)
-        match = self.find_duplicate_or_repeat(event)
+        match = self.find_event_to_merge_with(event)
         if match is None:
             append_event(self.ring_buffer, body, event.category)
             return True
@@ -262,7 +262,7 @@ class History(EventRingFile):
             max(event.last_occurrence_ms, earlier.last_occurrence_ms) - earlier.at_ms
         ) // 1_000
         occurrences = earlier.occurrences + event.occurrences
-        if event.should_replace(earlier):
+        if event.supersedes_call_attempt(earlier):
             event = event._replace(
                 at_ms=earlier.at_ms, repeat_span_s=until_s, occurrences=occurrences
             )
@@ -291,13 +291,13 @@ class History(EventRingFile):
                 return
             position -= 8 * distance
 
-    def find_duplicate_or_repeat(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
+    def find_event_to_merge_with(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
         """Find a recent stored event with which `event` can be merged.
 
         That is either the same event, reported twice, or an earlier event that `event` repeats.
         Return the stored event's position and the event itself, or None if there is none.
         """
-        for position, body in list_repeats_and_copies_of_event(
+        for position, body in find_similar_recent_events(
             self.ring_buffer, event.encode(), MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1
         ):
             earlier = HistoryEvent.decode(body)
@@ -321,14 +321,14 @@ class History(EventRingFile):
         events: list[HistoryEvent] = []
         text = text[:MAX_BYTES_PER_TEXT_FIELD]
         for bucket in dict.fromkeys(
-            map(bucket_for_search_key, (normalize_search_key(text), strip_port(text)))
+            map(search_index_bucket, (normalize_search_term(text), strip_port(text)))
         ):
             events += islice(self._matching_events(bucket, text), max_events)
         return sorted(events, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
 
     def events_for_user(self, aor: bytes) -> Iterator[HistoryEvent]:
         """Yield the events of user@domain, newest first."""
-        return self._matching_events(bucket_for_search_key(normalize_search_key(aor)), aor)
+        return self._matching_events(search_index_bucket(normalize_search_term(aor)), aor)
 
     def _matching_events(self, bucket: int, text: bytes) -> Iterator[HistoryEvent]:
         has_domain = b"@" in text  # if so, it appears verbatim in the event
@@ -349,7 +349,7 @@ class History(EventRingFile):
                 yield event
             position = self.ring_buffer.position_of_next_event(position)
 
-    def numbers_ending_with(self, suffix: bytes) -> Iterator[bytes]:
+    def phone_numbers_ending_with(self, suffix: bytes) -> Iterator[bytes]:
         """Yield user@domain for each phone number in the history that ends with `suffix`.
 
         For speed, the digits are searched for in the raw file, without decoding events. There, the
@@ -378,7 +378,7 @@ class History(EventRingFile):
             for event in self.search(number, 1):
                 users = (event.user, event.callee_aor, event.transferred_by)
                 yield next(
-                    (user for user in users if normalize_search_key(user) == number),
+                    (user for user in users if normalize_search_term(user) == number),
                     event.callee_aor,
                 )
 

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
-from proxy.shm.event_ring cimport EventRing, bucket_for_search_key_in_slice
+from proxy.shm.event_ring cimport EventRing, search_index_bucket_of_bytes
 from proxy.shm.packed cimport (
     immutable_copy, get_u16, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
 )
@@ -26,20 +26,20 @@ cpdef bytes encode_event(int kind, uint64_t at_ms, tuple texts, unsigned int cod
                          uint64_t duration_ms, unsigned int occurrences, unsigned int repeat_span_s,
                          unsigned int node)
 @cython.locals(size=Py_ssize_t, body=bytes, batch=bytearray, offset=Py_ssize_t)
-cpdef bytes join_events(list bodies)
+cpdef bytes concatenate_events(list encoded_events)
 @cython.locals(p="const unsigned char *", bodies=list, offset=Py_ssize_t)
 cpdef list split_events(bytes batch)
 cdef Py_ssize_t _truncated_text_length(bytes text, int field_index) except -1
 @cython.locals(offsets="const unsigned char *", offset=Py_ssize_t, i=int)
 cdef Py_ssize_t _text_offset(const unsigned char *event, int field_index) except -1
 @cython.locals(p="const unsigned char *")
-cpdef bint is_answered_call(bytes body) except -1
+cpdef bint is_answered_call(bytes encoded_event) except -1
 @cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
                earlier=bytes, has_gateways=bint)
 cpdef bint add_answered_call_to_history(EventRing ring, bytes body) except -1
 @cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
                earlier=bytes, events=list, is_repeat=bint)
-cpdef list list_repeats_and_copies_of_event(EventRing ring, bytes body, int depth)
+cpdef list find_similar_recent_events(EventRing ring, bytes encoded_event, int search_depth)
 cdef bint _have_same_parties(bytes body, bytes other_body) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *",
                offsets="const unsigned char *", size=int, offset=Py_ssize_t)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, bucket_for_search_key_in_slice
+from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, search_index_bucket_of_bytes
 from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
 
 if not cython.compiled:
@@ -104,14 +104,14 @@ def encode_event(
     return immutable_copy(body)
 
 
-def join_events(bodies: list[bytes]) -> bytes:
+def concatenate_events(encoded_events: list[bytes]) -> bytes:
     """Concatenate encoded history events into one message, each preceded by its u16 length."""
     size = 0
-    for body in bodies:
+    for body in encoded_events:
         size += 2 + len(body)
     batch = zeroed_buffer(size)
     offset = 0
-    for body in bodies:
+    for body in encoded_events:
         put_u16(batch, offset, len(body))
         put_bytes(batch, offset + 2, body, 0, len(body))
         offset += 2 + len(body)
@@ -150,12 +150,14 @@ def _text_offset(event: bytes, field_index: int) -> int:
     return offset
 
 
-def is_answered_call(body: bytes) -> bool:
-    """Return True if the encoded history event `body` is not truncated and describes an answered
-    call.
+def is_answered_call(encoded_event: bytes) -> bool:
+    """Return True if the encoded history event `encoded_event` is not truncated and describes an
+    answered call.
     """
-    p = body
-    if len(body) < _TEXT_FIELDS_OFFSET or len(body) < _text_offset(p, _TEXT_FIELD_COUNT):
+    p = encoded_event
+    if len(encoded_event) < _TEXT_FIELDS_OFFSET or len(encoded_event) < _text_offset(
+        p, _TEXT_FIELD_COUNT
+    ):
         return False
     return p[0] == EVENT_KIND_CALL and get_u16(p, _STATUS_CODE_OFFSET) == _STATUS_OK
 
@@ -176,32 +178,32 @@ def add_answered_call_to_history(ring: EventRing, body: bytes) -> bool:
                 body, earlier, _CALL_ID_TEXT_INDEX
             ):
                 return False
-        position = ring.previous_position_in_bucket(position, bucket)
+        position = ring.previous_event_in_hash_chain(position, bucket)
     has_gateways = _text_offset(p, _GATEWAYS_TEXT_INDEX + 1) > _text_offset(p, _GATEWAYS_TEXT_INDEX)
     append_event(ring, body, GATEWAY_CALLS_CATEGORY if has_gateways else 0)
     return True
 
 
-def list_repeats_and_copies_of_event(
-    ring: EventRing, body: bytes, depth: int
+def find_similar_recent_events(
+    ring: EventRing, encoded_event: bytes, search_depth: int
 ) -> list[tuple[int, bytes]]:
-    """Find recent history events that the encoded event `body` repeats or duplicates.
+    """Find recent history events that the encoded event `encoded_event` repeats or duplicates.
 
-    Return a list of (position, encoded event). A match has the same kind and parties as `body`. A
-    duplicate also has the same timestamp, and a repeat has the same status code, which must not be
-    200.
+    Return a list of (position, encoded event). A match has the same kind and parties as
+    `encoded_event`. A duplicate also has the same timestamp, and a repeat has the same status code,
+    which must not be 200.
 
-    Only the newest `depth` events in the user's bucket of the search index are examined.
+    Only the newest `search_depth` events in the user's bucket of the search index are examined.
     """
-    p = body
+    p = encoded_event
     bucket = _search_bucket_for_text_field(p, _USER_TEXT_INDEX)
     position = ring.newest_position_in_bucket(bucket)
     events = []
-    for _ in range(depth):
+    for _ in range(search_depth):
         if not ring.has_event(position):
             break
         earlier = ring.read_body(position)
-        if _have_same_parties(body, earlier):
+        if _have_same_parties(encoded_event, earlier):
             is_repeat = (
                 get_u16(earlier, _STATUS_CODE_OFFSET)
                 == get_u16(p, _STATUS_CODE_OFFSET)
@@ -209,7 +211,7 @@ def list_repeats_and_copies_of_event(
             )
             if is_repeat or get_u64(earlier, _TIMESTAMP_OFFSET) == get_u64(p, _TIMESTAMP_OFFSET):
                 events.append((position, earlier))
-        position = ring.previous_position_in_bucket(position, bucket)
+        position = ring.previous_event_in_hash_chain(position, bucket)
     return events
 
 
@@ -277,10 +279,10 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
 def _search_bucket_for_text_field(event: bytes, field_index: int) -> int:
     """Return the search index bucket for one text field, such as the user, of an encoded event.
 
-    The text is normalized as in `normalize_search_key`.
+    The text is normalized as in `normalize_search_term`.
     """
     offset, end = _text_offset(event, field_index), _text_offset(event, field_index + 1)
-    return bucket_for_search_key_in_slice(
+    return search_index_bucket_of_bytes(
         event, offset + 1 if offset < end and event[offset] == _PLUS_SIGN else offset, end
     )
 
@@ -299,6 +301,6 @@ def _search_bucket_for_source_host(event: bytes) -> int:
     end = colon if colon > offset else end
     if offset < end and event[offset] == _LEFT_SQUARE_BRACKET:
         offset += 1
-    return bucket_for_search_key_in_slice(
+    return search_index_bucket_of_bytes(
         event, offset, end - 1 if offset < end and event[end - 1] == _RIGHT_SQUARE_BRACKET else end
     )

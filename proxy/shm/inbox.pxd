@@ -10,7 +10,7 @@ cdef int _LOCK_RESULT_BUSY, _LOCK_RESULT_OWNER_DIED
 
 
 @cython.final
-cdef class Inbox:
+cdef class InterProcessQueue:
     cdef readonly Arena arena
     cdef readonly size_t capacity_bytes
     cdef readonly uint64_t corruption_count
@@ -48,5 +48,5 @@ cdef class Inbox:
     cpdef bint request_wakeup(self) except -1
     cpdef int cancel_wakeup_request(self) except -1
     @cython.locals(request_id=uint32_t)
-    cpdef uint32_t wakeup_request_id(self) except? 0
-    cpdef mark_wakeup_sent(self, uint32_t request_id)
+    cpdef uint32_t pending_wakeup_id(self) except? 0
+    cpdef mark_reader_as_woken(self, uint32_t request_id)

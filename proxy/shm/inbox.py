@@ -55,7 +55,7 @@ _LOCK_RESULT_BUSY = BUSY
 _LOCK_RESULT_OWNER_DIED = OWNER_DIED
 
 
-class Inbox:
+class InterProcessQueue:
     """A queue in shared memory through which other processes pass messages to one process.
 
     Any process may append a message. Only the owner of the inbox reads them.
@@ -73,7 +73,7 @@ class Inbox:
         arena.lock_wait_ns = NORMAL_LOCK_TIMEOUT_NS
 
     @staticmethod
-    def create(path: str | None = None, size: int = 4 * 1024 * 1024) -> Inbox:
+    def create(path: str | None = None, size: int = 4 * 1024 * 1024) -> InterProcessQueue:
         """Create an empty inbox with a ring buffer of `size` bytes, which must be a power of two.
         It is in anonymous shared memory if `path` is None.
         """
@@ -82,29 +82,29 @@ class Inbox:
         total = _RING_DATA_OFFSET + size
         arena = layout.allocate_shared_file(path, total)
         arena.init_lock(_LOCK_OFFSET)
-        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (size,))
-        return Inbox(arena)
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (size,))
+        return InterProcessQueue(arena)
 
     @staticmethod
-    def attach(path: str) -> Inbox:
+    def attach(path: str) -> InterProcessQueue:
         """Open an existing inbox file exclusively and reinitialise its lock."""
-        inbox = Inbox.from_arena(Arena.open_exclusive(path))
+        inbox = InterProcessQueue.from_shared_memory(Arena.open_exclusive(path))
         inbox.arena.init_lock(_LOCK_OFFSET)
         return inbox
 
     @staticmethod
-    def from_arena(arena: Arena) -> Inbox:
+    def from_shared_memory(arena: Arena) -> InterProcessQueue:
         """Attach to the inbox in an existing shared memory mapping, without modifying it."""
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena, header.sizes_and_offsets[0] + _RING_DATA_OFFSET != arena.size
         )
-        return Inbox(arena)
+        return InterProcessQueue(arena)
 
     @staticmethod
-    def open_as_sender(path: str) -> Inbox:
+    def open_as_sender(path: str) -> InterProcessQueue:
         """Open an inbox that another process created, in order to push messages."""
-        return Inbox.from_arena(Arena.open_shared(path))
+        return InterProcessQueue.from_shared_memory(Arena.open_shared(path))
 
     def clear(self) -> None:
         """Discard all queued messages. The inbox must have no consumer."""
@@ -290,15 +290,15 @@ class Inbox:
         )
         return 0
 
-    def wakeup_request_id(self) -> int:
+    def pending_wakeup_id(self) -> int:
         """Return the ID of the inbox owner's pending request to be woken, or 0 if there is none."""
         request_id = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
         return request_id if request_id & 1 else 0
 
-    def mark_wakeup_sent(self, request_id: int) -> None:
+    def mark_reader_as_woken(self, request_id: int) -> None:
         """Record that the inbox's owner has been woken, so that other senders do not wake it again.
 
-        `request_id` is the ID from `wakeup_request_id`; a newer request is not affected. Call this
+        `request_id` is the ID from `pending_wakeup_id`; a newer request is not affected. Call this
         after sending the wake-up, not before, because the sending process may crash in between.
         """
         self.arena.compare_swap_u32(

@@ -122,7 +122,7 @@ class TableCheckReport(NamedTuple):
 
     kind: str
     record_count: int
-    statistics_total: int
+    total_item_count: int
     free_slots: int
     leaked_slots: int
     total_slots: int
@@ -136,13 +136,13 @@ class TableCheckReport(NamedTuple):
         """True if the table is undamaged and every slot is accounted for."""
         return not self.errors
 
-    def labelled_counts(self) -> dict[str, int]:
+    def record_and_slot_counts_by_label(self) -> dict[str, int]:
         """Return the checked table's record and slot counts as a dict, keyed by the labels that the
         operator sees.
         """
         counts = {"records": self.record_count}
         if self.kind == "location":
-            removed, contacts = divmod(self.statistics_total, COUNT_INCREMENT_PER_UNREGISTERED_AOR)
+            removed, contacts = divmod(self.total_item_count, COUNT_INCREMENT_PER_UNREGISTERED_AOR)
             counts = {
                 "users": self.record_count - removed,
                 "contacts": contacts,
@@ -190,10 +190,10 @@ def allocate_shared_file(path: str | None, size: int) -> Arena:
     return Arena.anonymous(size) if path is None else Arena.create(path, size)
 
 
-def write_header(
+def write_file_header(
     arena: Arena,
-    kind: bytes,
-    layout: str,
+    file_type: bytes,
+    layout_version: str,
     geometry: tuple[int, ...],
     *,
     seed: int = 0,
@@ -206,16 +206,15 @@ def write_header(
 
     Args:
         arena: The mapped file.
-        kind: The type of the file, such as b"location".
-        layout: A description of the file format. Its hash is stored to detect a format change.
-        geometry: The counts, sizes and offsets that a reader needs to find the file's parts.
-        seed: The seed for hashing keys.
-        boot_id: The machine's current boot ID.
-        created_at: The creation time.
+        file_type: The type of the file, such as b"location".
+        layout_version: A description of the file format. Its hash is stored to detect a format
+        change. geometry: The counts, sizes and offsets that a reader needs to find the file's
+        parts. seed: The seed for hashing keys. boot_id: The machine's current boot ID. created_at:
+        The creation time.
     """
     arena.put_u32(8, _HEADER_VERSION)
-    arena.put(_FILE_KIND_OFFSET, kind.ljust(16, b"\0"))
-    arena.put_u64(_LAYOUT_HASH_OFFSET, hash64(layout.encode(), _HEADER_VERSION))
+    arena.put(_FILE_KIND_OFFSET, file_type.ljust(16, b"\0"))
+    arena.put_u64(_LAYOUT_HASH_OFFSET, hash64(layout_version.encode(), _HEADER_VERSION))
     arena.put_u64(_FILE_SIZE_OFFSET, arena.size)
     arena.put_u64(_CREATION_TIME_OFFSET, created_at)
     arena.put_u64(_HASH_SEED_OFFSET, seed)
@@ -260,7 +259,7 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
     )
 
 
-def raise_if_header_mismatch(arena: Arena, is_mismatch: bool) -> None:
+def raise_if_file_header_invalid(arena: Arena, is_mismatch: bool) -> None:
     """Raise ShmError, saying that the file's header is inconsistent, if `is_mismatch` is True.
 
     This function compares nothing itself. The calling code checks the header against the file or

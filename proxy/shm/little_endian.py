@@ -59,5 +59,5 @@ def put_u64(p: bytearray, offset: int, value: int) -> None:
     put_u32(p, offset + 4, value >> 32)
 
 
-def prefetch(p: bytes | bytearray, offset: int) -> None:
+def prefetch_into_cpu_cache(p: bytes | bytearray, offset: int) -> None:
     """Prefetch `p[offset]` into the CPU cache. Does nothing in pure Python."""

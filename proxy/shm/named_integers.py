@@ -32,18 +32,20 @@ class NamedSharedIntegers:
     def create(path: str | None, capacity: int) -> NamedSharedIntegers:
         """Create an empty table with room for `capacity` named integers."""
         arena = layout.allocate_shared_file(path, _SLOTS_OFFSET + capacity * _SLOT_BYTES)
-        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (capacity,))
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (capacity,))
         return NamedSharedIntegers(arena, capacity)
 
     @staticmethod
-    def from_arena(arena: Arena) -> NamedSharedIntegers:
+    def from_shared_memory(arena: Arena) -> NamedSharedIntegers:
         """Attach to the named integers in an existing shared memory mapping, without modifying
         it.
         """
         capacity = layout.read_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
         ).sizes_and_offsets[0]
-        layout.raise_if_header_mismatch(arena, arena.size < _SLOTS_OFFSET + capacity * _SLOT_BYTES)
+        layout.raise_if_file_header_invalid(
+            arena, arena.size < _SLOTS_OFFSET + capacity * _SLOT_BYTES
+        )
         return NamedSharedIntegers(arena, capacity)
 
     def integer_offsets(self) -> list[int]:
@@ -59,15 +61,15 @@ class NamedSharedIntegers:
             (offset + 8 for offset in self._slot_offsets if self.arena.u64(offset) == name_hash), 0
         )
 
-    def find_or_allocate_integer(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
+    def find_or_allocate_integer(self, name: bytes, names_to_keep: Collection[bytes] = ()) -> int:
         """Return the memory offset of the shared integer called `name`, creating it if needed.
 
         If the table is full, the integer with the smallest value is evicted. Integers whose names
-        are in `in_use` are never evicted.
+        are in `names_to_keep` are never evicted.
         """
         arena = self.arena
         while not (existing := self.find_integer_offset(name)):
-            name_hash, hashes_in_use = _hash_name(name), {*map(_hash_name, in_use)}
+            name_hash, hashes_in_use = _hash_name(name), {*map(_hash_name, names_to_keep)}
             slots = [
                 (arena.u64(offset + 8), arena.u64(offset), offset) for offset in self._slot_offsets
             ]

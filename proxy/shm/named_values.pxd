@@ -12,9 +12,10 @@ cdef BytesBuilder _encode_buffer
 cpdef list decode_pairs(bytes blob)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, value_at=Py_ssize_t,
                pair_end=Py_ssize_t)
-cpdef bytes find_pair_value(bytes blob, bytes name)
+cpdef bytes find_value_by_name(bytes encoded_pairs, bytes name)
 @cython.locals(draft=BytesBuilder, name=bytes, value=bytes, low=Py_ssize_t, high=Py_ssize_t)
 cpdef bytes encode_pairs(list items)
 @cython.locals(p="const unsigned char *", name_end=Py_ssize_t, size=Py_ssize_t, count=int)
-cpdef int count_valid_pairs(bytes payload, Py_ssize_t offset, Py_ssize_t end, int max_name_bytes,
-                   int max_value_bytes) except -2
+cpdef int validate_and_count_name_value_pairs(
+    bytes payload, Py_ssize_t offset, Py_ssize_t end, int max_name_bytes, int max_value_bytes
+) except -2

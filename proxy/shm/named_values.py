@@ -38,10 +38,10 @@ def decode_pairs(blob: bytes) -> NameValuePairs:
     return pairs
 
 
-def find_pair_value(blob: bytes, name: bytes) -> bytes | None:
+def find_value_by_name(encoded_pairs: bytes, name: bytes) -> bytes | None:
     """Return the value of `name` in an encoded name-value list, or None if it is absent."""
-    p = blob
-    offset, end = 0, len(blob)
+    p = encoded_pairs
+    offset, end = 0, len(encoded_pairs)
     while offset < end:
         value_at = offset + p[offset] + 3
         pair_end = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
@@ -69,7 +69,7 @@ def encode_pairs(items: NameValuePairs) -> bytes:
     return draft.to_bytes()
 
 
-def count_valid_pairs(
+def validate_and_count_name_value_pairs(
     payload: bytes, offset: int, end: int, max_name_bytes: int, max_value_bytes: int
 ) -> int:
     """Validate the encoded name-value list in `payload[offset:end]` and count its pairs.

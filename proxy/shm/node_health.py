@@ -33,7 +33,7 @@ def publish_health_value(shared_integers: NamedSharedIntegers, name: bytes, valu
         )
 
 
-def read_health_value(shared_integers: NamedSharedIntegers, name: bytes) -> int:
+def read_health_indicator(shared_integers: NamedSharedIntegers, name: bytes) -> int:
     """Return the health check status value `name`, or 0 if no process has published it."""
     offset = shared_integers.find_integer_offset(name)
     return (

@@ -106,7 +106,7 @@ class NonceTable:
         arena.put_u64(_CREATION_TIME_OFFSET, now_ms)
         for index in range(bucket_count):
             arena.init_lock(_BUCKETS_OFFSET + index * _BUCKET_BYTES)
-        layout.write_header(
+        layout.write_file_header(
             arena,
             FILE_TYPE_TAG,
             FILE_LAYOUT_DESCRIPTION,
@@ -118,17 +118,17 @@ class NonceTable:
     @staticmethod
     def open_and_recover(path: str) -> NonceTable:
         """Open an existing nonce table exclusively and reinitialise its locks."""
-        table = NonceTable.from_arena(Arena.open_exclusive(path))
+        table = NonceTable.from_shared_memory(Arena.open_exclusive(path))
         for index in range(table.bucket_index_mask + 1):
             table.arena.init_lock(_BUCKETS_OFFSET + index * _BUCKET_BYTES)
         return table
 
     @staticmethod
-    def from_arena(arena: Arena) -> NonceTable:
+    def from_shared_memory(arena: Arena) -> NonceTable:
         """Return the nonce table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         bucket_count = header.sizes_and_offsets[0]
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             bucket_count < 1
             or bucket_count & (bucket_count - 1) != 0
@@ -165,12 +165,12 @@ class NonceTable:
         finally:
             self.arena.unlock(bucket_offset)
 
-    def get_used_nonce_counts(self, serial: int) -> NonceUsage | None:
+    def get_used_nonce_counts(self, nonce_serial_number: int) -> NonceUsage | None:
         """Return the usage state of a nonce, or None if it is not in the table."""
-        bucket_offset = self._bucket_offset_for_serial(serial)
+        bucket_offset = self._bucket_offset_for_serial(nonce_serial_number)
         self._lock_bucket(bucket_offset)
         try:
-            offset = self._find_nonce_slot(bucket_offset, serial)
+            offset = self._find_nonce_slot(bucket_offset, nonce_serial_number)
             if offset == 0:
                 return None
             issued_ms, window = (
@@ -178,7 +178,7 @@ class NonceTable:
                 self.arena.u64(offset + _USED_NC_BITMAP_OFFSET),
             )
             return NonceUsage(
-                serial, issued_ms, self.arena.u32(offset + _HIGHEST_NC_OFFSET), window
+                nonce_serial_number, issued_ms, self.arena.u32(offset + _HIGHEST_NC_OFFSET), window
             )
         finally:
             self.arena.unlock(bucket_offset)

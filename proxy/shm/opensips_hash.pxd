@@ -10,6 +10,6 @@ cdef unsigned long long HASH_MULTIPLIER
                value="unsigned int", word="unsigned int")
 cpdef unsigned int opensips_hash(bytes data) except? 0
 @cython.locals(low="unsigned long long", dialog_id=bytearray)
-cpdef bytes opensips_dialog_id(bytes did, bytes call_id, unsigned int size)
+cpdef bytes opensips_dialog_id(bytes did, bytes call_id, unsigned int hash_table_size)
 @cython.locals(dialog_id=bytearray)
-cpdef bytes cluster_wide_dialog_id(bytes did, unsigned int common_id)
+cpdef bytes cluster_wide_dialog_id(bytes local_dialog_id, unsigned int cluster_wide_bits)

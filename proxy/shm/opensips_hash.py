@@ -31,11 +31,12 @@ def opensips_hash(data: bytes) -> int:
     return value + (value >> 11) + (value >> 13) + (value >> 23) & MASK32
 
 
-def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
+def opensips_dialog_id(did: bytes, call_id: bytes, hash_table_size: int) -> bytes:
     """Convert the dialog ID `did` to a 16-byte ID whose first 8 bytes are an OpenSIPS `dlg_id`.
 
-    One half of the `dlg_id` is the Call-ID's bucket in an OpenSIPS hash table with `size` buckets.
-    Its top bit is set, to distinguish this format from that of sipherd 0.1.0.
+    One half of the `dlg_id` is the Call-ID's bucket in an OpenSIPS hash table with
+    `hash_table_size` buckets. Its top bit is set, to distinguish this format from that of sipherd
+    0.1.0.
 
     The other half is a 31-bit hash of `did`. A plain counter would not do, because two nodes with
     their own counters could write the same ID to one database table.
@@ -43,19 +44,20 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
     low = fnv1a_slice(did, 8, 14, 0) + get_u64(did, 0) * HASH_MULTIPLIER & _MASK31
     dialog_id = mutable_copy(did)
     put_u32(dialog_id, 0, low)
-    put_u32(dialog_id, 4, opensips_hash(call_id) & size - 1 | _U32_TOP_BIT)
+    put_u32(dialog_id, 4, opensips_hash(call_id) & hash_table_size - 1 | _U32_TOP_BIT)
     return immutable_copy(dialog_id)
 
 
-def cluster_wide_dialog_id(did: bytes, common_id: int) -> bytes:
-    """Return a variant of the dialog ID `did` on which all nodes that handle an INVITE agree.
+def cluster_wide_dialog_id(local_dialog_id: bytes, cluster_wide_bits: int) -> bytes:
+    """Return a variant of the dialog ID `local_dialog_id` on which all nodes that handle an INVITE
+    agree.
 
-    The low 31 bits of `did` are replaced by `common_id`, a number that is equal on all nodes. If
-    two nodes handle the same INVITE, a lookup by this ID therefore finds the dialog record of
-    either node. An ID that is not in OpenSIPS format is returned unchanged.
+    The low 31 bits of `local_dialog_id` are replaced by `cluster_wide_bits`, a number that is equal
+    on all nodes. If two nodes handle the same INVITE, a lookup by this ID therefore finds the
+    dialog record of either node. An ID that is not in OpenSIPS format is returned unchanged.
     """
-    if not did[7] & 0x80:
-        return did
-    dialog_id = mutable_copy(did)
-    put_u32(dialog_id, 0, common_id & _MASK31)
+    if not local_dialog_id[7] & 0x80:
+        return local_dialog_id
+    dialog_id = mutable_copy(local_dialog_id)
+    put_u32(dialog_id, 0, cluster_wide_bits & _MASK31)
     return immutable_copy(dialog_id)

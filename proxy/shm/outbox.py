@@ -5,7 +5,7 @@ them and stores the last accepted number in the same file, so either process can
 time. An event that is overwritten before it is accepted is lost, and the gap in the numbers shows
 how many were lost.
 
-Header fields: at byte 600, the last accepted number; at 608, `events_queued_until_ms`; at 616, the
+Header fields: at byte 600, the last accepted number; at 608, `queueing_watermark_ms`; at 616, the
 newest number (all u64). An event consists of its u64 number, its ID and its text.
 """
 
@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Self
 
 from proxy.shm import layout
 from proxy.shm.event_file import EventRingFile
-from proxy.shm.event_ring import EventRing, bucket_for_search_key
+from proxy.shm.event_ring import EventRing, search_index_bucket
 
 EVENT_ID_BYTES: Final = 32
 # maintained by the ring
@@ -77,7 +77,7 @@ class EventOutbox(EventRingFile):
         )
 
     @property
-    def events_queued_until_ms(self) -> int:
+    def queueing_watermark_ms(self) -> int:
         """The wall-clock time in ms up to which events for answered calls have been queued.
 
         The process that appends the events stores this time in the file, so that the time survives
@@ -85,8 +85,8 @@ class EventOutbox(EventRingFile):
         """
         return self.ring_buffer.arena.u64(_EVENTS_QUEUED_UNTIL_MS_OFFSET)
 
-    @events_queued_until_ms.setter
-    def events_queued_until_ms(self, wall_ms: int) -> None:
+    @queueing_watermark_ms.setter
+    def queueing_watermark_ms(self, wall_ms: int) -> None:
         self.ring_buffer.arena.put_u64(_EVENTS_QUEUED_UNTIL_MS_OFFSET, wall_ms)
 
     def add(self, event_id: bytes, text: bytes) -> bool:
@@ -94,7 +94,7 @@ class EventOutbox(EventRingFile):
 
         `text` is the event's content.
         """
-        ring, bucket = self.ring_buffer, bucket_for_search_key(event_id)
+        ring, bucket = self.ring_buffer, search_index_bucket(event_id)
         position = ring.newest_position_in_bucket(bucket)
         while ring.has_event(position):
             if (
@@ -104,7 +104,7 @@ class EventOutbox(EventRingFile):
                 == event_id
             ):
                 return False
-            position = ring.previous_position_in_bucket(position, bucket)
+            position = ring.previous_event_in_hash_chain(position, bucket)
         self._append(UndeliveredEvent(self.newest_sequence_number + 1, event_id, text))
         return True
 
@@ -113,12 +113,12 @@ class EventOutbox(EventRingFile):
         self.newest_sequence_number = self.last_delivered_sequence = (
             old_file.last_delivered_sequence
         )
-        self.events_queued_until_ms = old_file.events_queued_until_ms
+        self.queueing_watermark_ms = old_file.queueing_watermark_ms
         for event in old_file.pending_events(old_file.newest_sequence_number):
             self._append(event)
 
     def _append(self, event: UndeliveredEvent) -> None:
-        bucket = bucket_for_search_key(event.id)
+        bucket = search_index_bucket(event.id)
         body = (
             event.sequence_number.to_bytes(_SEQUENCE_NUMBER_BYTES, "little") + event.id + event.text
         )
@@ -146,7 +146,7 @@ class EventOutbox(EventRingFile):
                 events.append(event)
         return events
 
-    def newest_event_or_empty_list(self) -> list[UndeliveredEvent]:
+    def peek_newest_event_as_list(self) -> list[UndeliveredEvent]:
         """Return the most recently appended event as a list of one element.
 
         The list is empty if no event can be read, as happens while one is being appended.

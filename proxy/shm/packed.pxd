@@ -55,5 +55,5 @@ cdef inline void put_u64(unsigned char *p, Py_ssize_t at, unsigned long long val
     cdef uint64_t stored = value
     memcpy(p + at, &stored, 8)
 
-cdef inline void prefetch(const unsigned char *p, Py_ssize_t at) noexcept:
+cdef inline void prefetch_into_cpu_cache(const unsigned char *p, Py_ssize_t at) noexcept:
     __builtin_prefetch(p + at)

@@ -17,7 +17,7 @@ class PolicyCounters:
             name.decode(): integers.find_or_allocate_integer(name, in_use) for name in in_use
         }
 
-    def count(self, name: str, amount: int) -> None:
+    def increment(self, name: str, amount: int) -> None:
         """Add `amount` to a counter; raise KeyError if the name is not configured."""
         self._arena.add_u64(self._offset_by_counter_name[name], amount)
 

@@ -22,7 +22,7 @@ _EVENT_MASK_SHIFT: Final = 16
 _EVICTION_GUARD_BIT: Final = 1 << 62
 
 
-def publish_events_handled_by_policy(
+def publish_subscribed_event_names(
     shared_integers: NamedSharedIntegers, names: Iterable[str]
 ) -> None:
     """Store in shared memory the names of the events for which the policy has handlers.
@@ -41,7 +41,7 @@ def publish_events_handled_by_policy(
         )
 
 
-def read_events_handled_by_policy(shared_integers: NamedSharedIntegers) -> frozenset[str]:
+def read_subscribed_event_names(shared_integers: NamedSharedIntegers) -> frozenset[str]:
     """Return the names of the events for which the policy has handlers."""
     offset = shared_integers.find_integer_offset(_POLICY_EVENT_MASK_KEY)
     bits = shared_integers.arena.u64(offset) >> _EVENT_MASK_SHIFT if offset else 0

@@ -136,7 +136,7 @@ class ProcessTable:
         )
         size = _ROWS_OFFSET + rows * _ROW_BYTES + (rows + 1) * stride
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(
+        layout.write_file_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (rows, counters), boot_id=boot_id
         )
         return ProcessTable(arena, rows, counters)
@@ -144,16 +144,16 @@ class ProcessTable:
     @staticmethod
     def attach(path: str) -> ProcessTable:
         """Open an existing process table file exclusively."""
-        return ProcessTable.from_arena(Arena.open_exclusive(path))
+        return ProcessTable.from_shared_memory(Arena.open_exclusive(path))
 
     @staticmethod
-    def from_arena(arena: Arena) -> ProcessTable:
+    def from_shared_memory(arena: Arena) -> ProcessTable:
         """Attach to the process table in an existing shared memory mapping, without modifying
         it.
         """
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         table = ProcessTable(arena, header.sizes_and_offsets[0], header.sizes_and_offsets[1])
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             table.counter_arrays_offset + (table.row_count + 1) * table.counter_row_bytes
             != arena.size,
@@ -251,14 +251,14 @@ class ProcessTable:
         return Counters(self.arena, offset, self.counter_count, overflow)
 
     @property
-    def counter_count_in_all_files(self) -> int:
+    def counters_per_process(self) -> int:
         """The number of statistics counters that each process has, including those that did not fit
         into this file and are stored in an additional one.
         """
         return self.counter_count + (
             0
             if self.extra_counters_table is None
-            else self.extra_counters_table.counter_count_in_all_files
+            else self.extra_counters_table.counters_per_process
         )
 
     def counter_total(self, counter: int) -> int:
@@ -277,13 +277,13 @@ class ProcessTable:
         total = (total - self.arena.u64(offset)) & _MASK64
         return total if total < 0x8000000000000000 else total - 0x10000000000000000
 
-    def counter_totals(self, count: int | None = None) -> list[int]:
-        """Return the sum over all processes for each of the first `count` statistics counters; by
-        default for all counters.
+    def counter_totals(self, number_of_counters: int | None = None) -> list[int]:
+        """Return the sum over all processes for each of the first `number_of_counters` statistics
+        counters; by default for all counters.
         """
         return [
             self.counter_total(counter)
-            for counter in range(count or self.counter_count_in_all_files)
+            for counter in range(number_of_counters or self.counters_per_process)
         ]
 
     def reset_counter(self, counter: int) -> None:

@@ -38,7 +38,7 @@ from proxy.shm.profile_table import (
     ENTRY_REUSE_COUNT_OFFSET,
     KEY_HASH_ARRAY_OFFSET,
     PROFILE_ENTRY_BYTES,
-    ProfileTable,
+    DialogProfileTable,
 )
 
 if not cython.compiled:
@@ -53,10 +53,10 @@ _DIALOG_COUNT_OFFSET = DIALOG_COUNT_OFFSET
 class ProfileCountTracker:
     """Detector of changes in this node's dialog profile counts, which are sent to peer nodes.
 
-    It remembers how many dialogs each profile value had when `changed_counts` last ran.
+    It remembers how many dialogs each profile value had when `changed_dialog_counts` last ran.
     """
 
-    def __init__(self, profile_table: ProfileTable) -> None:
+    def __init__(self, profile_table: DialogProfileTable) -> None:
         self.profile_table = profile_table
         # generation and dialog count of each profile entry
         self.previous_dialog_counts = bytearray(8 * profile_table.profile_entry_capacity)
@@ -65,7 +65,7 @@ class ProfileCountTracker:
         ] = {}  # keys of the groups that had members
         self.used_profile_entry_count = 0  # groups in use, with local or remote members
 
-    def changed_counts(self) -> dict[bytes, int]:
+    def changed_dialog_counts(self) -> dict[bytes, int]:
         """Return the dialog profile counts of this node that have changed since the last check.
 
         The result maps each profile key (name and value) to its current number of dialogs.

@@ -21,7 +21,7 @@ cdef uint64_t _MAX_SLOTS_SCANNED_PER_RESULT
 
 
 @cython.final
-cdef class ProfileTable:
+cdef class DialogProfileTable:
     cdef readonly Arena arena
     cdef readonly uint32_t profile_entry_capacity, member_slot_count
     cdef readonly uint64_t hash_seed
@@ -31,11 +31,11 @@ cdef class ProfileTable:
                    count=uint32_t, member=int64_t, member_at=size_t)
     cpdef bint add_dialog_within_limit(self, bytes key, bytes dialog_id, uint32_t dialog_hash,
         uint32_t limit,
-                    uint64_t now, bint may_be_member=*) except -1
+                    uint64_t now, bint check_for_duplicate=*) except -1
     @cython.locals(hash32=uint32_t, stripe_offset=size_t, entry_index=int64_t, member=int64_t)
-    cpdef bint remove_member(self, bytes key, bytes dialog_id, uint64_t now) except -1
+    cpdef bint remove_dialog_from_profile(self, bytes key, bytes dialog_id, uint64_t now) except -1
     @cython.locals(hash32=uint32_t, stripe_offset=size_t, entry_index=int64_t, offset=size_t)
-    cpdef bint store_count_from_peer(self, bytes key, uint32_t node, uint32_t incarnation,
+    cpdef bint store_peer_dialog_count(self, bytes key, uint32_t node, uint32_t incarnation,
         uint32_t count,
                       uint32_t expires_at, uint64_t now) except -1
     @cython.locals(hash32=uint32_t, entry_index=int64_t, entry_offset=size_t, generation=uint32_t,
@@ -48,7 +48,7 @@ cdef class ProfileTable:
     @cython.locals(
         counts=list, entry_index=uint32_t, entry_offset=size_t, key=bytes, count=uint32_t
     )
-    cpdef list counts_by_prefix(self, bytes prefix, uint64_t now)
+    cpdef list dialog_counts_by_key_prefix(self, bytes prefix, uint64_t now)
     @cython.locals(offset=size_t)
     cpdef list list_members(self, bytes key)
     @cython.locals(offset=size_t)
@@ -61,7 +61,7 @@ cdef class ProfileTable:
     @cython.locals(entry_index=uint32_t, end=uint32_t, offset=size_t)
     cpdef uint32_t free_empty_entries(self, uint32_t cursor, uint32_t limit, uint64_t now) except? 1
     @cython.locals(offset=size_t, owner=uint32_t, entry_index=uint32_t, stripe_offset=size_t)
-    cpdef bint free_member_slot_left_by_crash(self, uint32_t member) except -1
+    cpdef bint reclaim_slot_leaked_by_crash(self, uint32_t member) except -1
     @cython.locals(hash32=uint32_t, stripe_offset=size_t)
     cpdef bint _lock_and_free_entry_if_empty(self, uint32_t entry_index, uint64_t now) except -1
     cpdef uint32_t hash_profile_key(self, bytes key) except 0

@@ -62,7 +62,7 @@ ENTRY_REUSE_COUNT_OFFSET = _ENTRY_REUSE_COUNT_OFFSET
 DIALOG_COUNT_OFFSET = _DIALOG_COUNT_OFFSET
 
 
-class ProfileTable:
+class DialogProfileTable:
     """The shared memory table that counts a node's dialogs per dialog profile, to enforce limits.
 
     A group is a profile with one value, such as the calls of one user, and its members are dialogs.
@@ -82,41 +82,51 @@ class ProfileTable:
         )
 
     @staticmethod
-    def create(path: str | None, groups: int, members: int, *, seed: int = 0) -> ProfileTable:
-        """Create an empty dialog profile table. It has room for at least `groups` profile values
-        and `members` memberships of dialogs in them. It is in anonymous shared memory if `path` is
-        None.
+    def create(
+        path: str | None, max_profile_values: int, max_memberships: int, *, hash_seed: int = 0
+    ) -> DialogProfileTable:
+        """Create an empty dialog profile table. It has room for at least `max_profile_values`
+        profile values and `max_memberships` memberships of dialogs in them. It is in anonymous
+        shared memory if `path` is None.
         """
-        groups = _round_up_to_power_of_two(max(groups, _MAX_PROBES_FOR_PROFILE_ENTRY))
-        members = _round_up_to_power_of_two(max(members, _MAX_PROBES_FOR_MEMBER_SLOT))
+        max_profile_values = _round_up_to_power_of_two(
+            max(max_profile_values, _MAX_PROBES_FOR_PROFILE_ENTRY)
+        )
+        max_memberships = _round_up_to_power_of_two(
+            max(max_memberships, _MAX_PROBES_FOR_MEMBER_SLOT)
+        )
         size = (
             _KEY_HASH_ARRAY_OFFSET
-            + groups * (4 + _PROFILE_ENTRY_BYTES)
-            + members * _MEMBER_SLOT_BYTES
+            + max_profile_values * (4 + _PROFILE_ENTRY_BYTES)
+            + max_memberships * _MEMBER_SLOT_BYTES
         )
         arena = layout.allocate_shared_file(path, size)
         for stripe in range(_LOCK_STRIPE_COUNT):
             arena.init_lock(_LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES)
-        layout.write_header(
-            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (groups, members), seed=seed
+        layout.write_file_header(
+            arena,
+            FILE_TYPE_TAG,
+            FILE_LAYOUT_DESCRIPTION,
+            (max_profile_values, max_memberships),
+            seed=hash_seed,
         )
-        return ProfileTable(arena, groups, members, seed)
+        return DialogProfileTable(arena, max_profile_values, max_memberships, hash_seed)
 
     @staticmethod
-    def from_arena(arena: Arena) -> ProfileTable:
+    def from_shared_memory(arena: Arena) -> DialogProfileTable:
         """Attach to the dialog profile table in an existing shared memory mapping, without
         modifying it.
         """
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         groups, members = header.sizes_and_offsets[:2]
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             _KEY_HASH_ARRAY_OFFSET
             + groups * (4 + _PROFILE_ENTRY_BYTES)
             + members * _MEMBER_SLOT_BYTES
             != arena.size,
         )
-        return ProfileTable(arena, groups, members, header.hash_seed)
+        return DialogProfileTable(arena, groups, members, header.hash_seed)
 
     # -- atomic updates -----------------------------------------------------------------------
 
@@ -127,7 +137,7 @@ class ProfileTable:
         dialog_hash: int,
         limit: int,
         now: int,
-        may_be_member: bool = False,
+        check_for_duplicate: bool = False,
     ) -> bool:
         """Add a dialog to a dialog profile; return False if the profile's call limit is reached.
 
@@ -140,7 +150,8 @@ class ProfileTable:
             limit: The maximum number of dialogs, including those that peers have reported. 0 means
                 unlimited.
             now: The current time in Unix seconds.
-            may_be_member: Set this if the dialog may have been added before, so that it is not
+            check_for_duplicate: Set this if the dialog may have been added before, so that it is
+            not
                 counted twice.
         """
         hash32 = self.hash_profile_key(key)
@@ -149,7 +160,7 @@ class ProfileTable:
             entry_index = self._find_profile_entry(key, hash32)
             if entry_index < 0:
                 entry_index = self._create_profile_entry(key, hash32)
-            elif may_be_member and self._find_member(entry_index, dialog_id) >= 0:
+            elif check_for_duplicate and self._find_member(entry_index, dialog_id) >= 0:
                 return True
             entry_offset = self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
             count = self.arena.u32(entry_offset + _DIALOG_COUNT_OFFSET)
@@ -169,7 +180,7 @@ class ProfileTable:
         finally:
             self.arena.unlock(stripe_offset)
 
-    def remove_member(self, key: bytes, dialog_id: bytes, now: int) -> bool:
+    def remove_dialog_from_profile(self, key: bytes, dialog_id: bytes, now: int) -> bool:
         """Remove a dialog from one profile value (`key`); return False if it was not in it."""
         hash32 = self.hash_profile_key(key)
         stripe_offset = self._lock_stripe(hash32)
@@ -185,7 +196,7 @@ class ProfileTable:
         finally:
             self.arena.unlock(stripe_offset)
 
-    def store_count_from_peer(
+    def store_peer_dialog_count(
         self, key: bytes, node: int, incarnation: int, count: int, expires_at: int, now: int
     ) -> bool:
         """Store the number of dialogs that the peer `node` reports for a dialog profile value.
@@ -258,7 +269,7 @@ class ProfileTable:
             self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES
         )
 
-    def counts_by_prefix(self, prefix: bytes, now: int) -> list[tuple[bytes, int, int]]:
+    def dialog_counts_by_key_prefix(self, prefix: bytes, now: int) -> list[tuple[bytes, int, int]]:
         """Return the dialog counts of every profile value whose key starts with `prefix`.
 
         Each item is (key, number of dialogs on this node, number on peer nodes).
@@ -361,7 +372,7 @@ class ProfileTable:
             ):
                 self.arena.unlock(self._lock_stripe(stripe))
 
-    def free_member_slot_left_by_crash(self, member: int) -> bool:
+    def reclaim_slot_leaked_by_crash(self, member: int) -> bool:
         """Free a profile membership slot that a crashed process reserved but never filled.
 
         Return True if the slot was freed.

@@ -8,7 +8,7 @@ from proxy.shm.attach import FileBackedHashTable
 class QueryCacheTable(FileBackedHashTable):
     """The shared memory table that caches the results of database queries.
 
-    Expiry times are in Unix seconds. In this table, the inherited statistic `statistics_total` is
+    Expiry times are in Unix seconds. In this table, the inherited statistic `total_item_count` is
     the number of cached "not found" results.
     """
 

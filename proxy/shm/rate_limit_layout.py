@@ -81,7 +81,7 @@ FILE_LAYOUT_DESCRIPTION: Final = (
 )
 
 
-class RateLimitTiming(NamedTuple):
+class RateLimitIntervals(NamedTuple):
     """The lengths of the counting interval, the sliding window and its time slots, and the idle
     time after which a rate limit (pipe) expires. All are in milliseconds and apply to all pipes.
     """
@@ -100,7 +100,7 @@ class RateLimitTiming(NamedTuple):
         return self.window_size_ms // self.time_slot_length_ms
 
     @property
-    def time_slots_per_pipe(self) -> int:
+    def window_slots_per_limiter(self) -> int:
         """The number of request counters that each rate limiter (pipe) stores for its sliding
         window.
 
@@ -120,7 +120,9 @@ class RateLimitFileLayout(NamedTuple):
     file_bytes: int
 
 
-def compute_rate_limit_file_layout(capacity: int, timing: RateLimitTiming) -> RateLimitFileLayout:
+def compute_rate_limit_file_layout(
+    capacity: int, timing: RateLimitIntervals
+) -> RateLimitFileLayout:
     """Compute the sizes and offsets in a shared memory file for `capacity` rate limit pipes."""
     slots = timing.time_slots_per_window
     if (
@@ -135,7 +137,7 @@ def compute_rate_limit_file_layout(capacity: int, timing: RateLimitTiming) -> Ra
     stride = (
         (
             REQUESTS_PER_TIME_SLOT_OFFSET
-            + 8 * timing.time_slots_per_pipe
+            + 8 * timing.window_slots_per_limiter
             + layout.CACHE_LINE_BYTES
             - 1
         )

@@ -45,7 +45,7 @@ cdef class RateLimitTable:
     cpdef int check_request(self, bytes name, uint64_t limit, uint32_t algorithm,
                     uint64_t now_ms) except -1
     @cython.locals(allowed="uint64_t")
-    cpdef uint64_t max_requests_per_interval(self, uint64_t limit) noexcept
+    cpdef uint64_t scale_limit_to_interval(self, uint64_t limit) noexcept
     @cython.locals(epoch="uint64_t", counter_offset="size_t")
     cdef int _check_sliding_window(self, size_t offset, uint64_t limit, uint32_t algorithm,
                           uint64_t now_ms) except -1
@@ -62,7 +62,7 @@ cdef class RateLimitTable:
     cdef bint _has_fresh_load_sample(self, uint64_t now_ms) except *
     @cython.locals(oldest_epoch="uint64_t", span="uint64_t")
     cpdef uint64_t recently_admitted_count(
-        self, size_t offset, uint32_t algorithm, uint64_t now_ms
+        self, size_t limiter_offset, uint32_t algorithm, uint64_t now_ms
     ) except? 0
     @cython.locals(peer_count="uint32_t", used="uint64_t")
     cdef uint64_t _remaining_quota(self, size_t offset, uint64_t limit, uint64_t now_ms) except? 0
@@ -91,7 +91,7 @@ cdef class RateLimitTable:
     cdef size_t _entry_offset(self, size_t entry_index) noexcept
     cdef bytes _shorten_pipe_name(self, bytes name)
     @cython.locals(offset="size_t", entry_index="int64_t")
-    cpdef size_t find_or_create_pipe(self, bytes name, uint64_t limit, uint32_t algorithm,
+    cpdef size_t find_or_create_limiter(self, bytes name, uint64_t limit, uint32_t algorithm,
                       uint64_t now_ms) except? 0
     @cython.locals(
         offset="size_t", name_hash="uint64_t", index="size_t", index_entry="uint64_t",
@@ -111,6 +111,6 @@ cdef class RateLimitTable:
     @cython.locals(live_count="uint32_t", entry_index="uint64_t", index="size_t")
     cpdef int _repair_after_lock_holder_crash(self) except -1
     @cython.locals(entry_number="uint64_t", index="size_t", offsets="list")
-    cpdef list all_pipe_offsets(self)
+    cpdef list all_limiter_offsets(self)
     @cython.locals(offsets=list, entry_index="uint32_t", offset="size_t", used_at="uint64_t")
-    cpdef list active_pipe_offsets(self, uint64_t now_ms)
+    cpdef list active_limiter_offsets(self, uint64_t now_ms)

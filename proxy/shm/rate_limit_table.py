@@ -19,7 +19,7 @@ from proxy.limits.rates import is_sampled, sliding_window_count
 from proxy.shm import layout, rate_limit_layout
 from proxy.shm.arena import Arena, hash64
 from proxy.shm.rate_limit_index import RateLimitHashIndex
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 
 REQUEST_REJECTED = 0
 REQUEST_ADMITTED = 1
@@ -70,7 +70,7 @@ class RateLimitTable:
     """The shared rate limiters (pipes) of one node. Times are system-wide monotonic ms."""
 
     def __init__(
-        self, arena: Arena, capacity: int, timing_settings: RateLimitTiming, hash_seed: int
+        self, arena: Arena, capacity: int, timing_settings: RateLimitIntervals, hash_seed: int
     ) -> None:
         geometry = rate_limit_layout.compute_rate_limit_file_layout(capacity, timing_settings)
         self.arena = arena
@@ -83,7 +83,7 @@ class RateLimitTable:
         self._counting_interval_ms = timing_settings.counting_interval_ms
         self._time_slot_length_ms = timing_settings.time_slot_length_ms
         self._time_slots_per_window = timing_settings.time_slots_per_window
-        self._time_slots_per_pipe = timing_settings.time_slots_per_pipe
+        self._time_slots_per_pipe = timing_settings.window_slots_per_limiter
         self._is_limit_per_counting_interval = timing_settings.is_limit_per_interval_not_second
         self._request_count_lifetime_ms = max(
             2 * timing_settings.counting_interval_ms,
@@ -93,7 +93,7 @@ class RateLimitTable:
 
     @staticmethod
     def create(
-        path: str | None, capacity: int, timing: RateLimitTiming, *, seed: int = 0
+        path: str | None, capacity: int, timing: RateLimitIntervals, *, seed: int = 0
     ) -> RateLimitTable:
         """Create an empty table for up to `capacity` rate limiters (pipes). It is in anonymous
         shared memory if `path` is None.
@@ -102,7 +102,7 @@ class RateLimitTable:
         arena = layout.allocate_shared_file(path, geometry.file_bytes)
         arena.init_lock(_LOCK_OFFSET)
         header_fields = (capacity, *map(int, timing))
-        layout.write_header(
+        layout.write_file_header(
             arena,
             rate_limit_layout.FILE_TYPE_TAG,
             rate_limit_layout.FILE_LAYOUT_DESCRIPTION,
@@ -112,7 +112,7 @@ class RateLimitTable:
         return RateLimitTable(arena, capacity, timing, seed)
 
     @staticmethod
-    def from_arena(arena: Arena) -> RateLimitTable:
+    def from_shared_memory(arena: Arena) -> RateLimitTable:
         """Attach to the rate limit table in an existing shared memory mapping, without modifying
         it.
         """
@@ -120,10 +120,10 @@ class RateLimitTable:
             arena, rate_limit_layout.FILE_TYPE_TAG, rate_limit_layout.FILE_LAYOUT_DESCRIPTION
         )
         geometry = header.sizes_and_offsets
-        timing = RateLimitTiming(
+        timing = RateLimitIntervals(
             geometry[1], geometry[2], geometry[3], bool(geometry[4]), geometry[5]
         )
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             rate_limit_layout.compute_rate_limit_file_layout(geometry[0], timing).file_bytes
             != arena.size,
@@ -140,7 +140,7 @@ class RateLimitTable:
         """
         offset = self.find_pipe_offset(name)
         if offset == 0:
-            offset = self.find_or_create_pipe(name, limit, algorithm, now_ms)
+            offset = self.find_or_create_limiter(name, limit, algorithm, now_ms)
             if offset == 0:
                 return PIPE_TABLE_FULL
         self._update_limit_and_last_use(offset, limit, algorithm, now_ms)
@@ -151,13 +151,13 @@ class RateLimitTable:
         if algorithm == _TAILDROP_ALGORITHM:
             return self._check_taildrop(
                 offset,
-                self._remaining_quota(offset, self.max_requests_per_interval(limit), now_ms),
+                self._remaining_quota(offset, self.scale_limit_to_interval(limit), now_ms),
                 now_ms,
             )
         if algorithm == _RED_ALGORITHM:
             return self._check_red(
                 offset,
-                self._remaining_quota(offset, self.max_requests_per_interval(limit), now_ms),
+                self._remaining_quota(offset, self.scale_limit_to_interval(limit), now_ms),
                 now_ms,
             )
         if self._has_fresh_load_sample(now_ms):
@@ -171,7 +171,7 @@ class RateLimitTable:
         )
         return REQUEST_ADMITTED
 
-    def max_requests_per_interval(self, limit: int) -> int:
+    def scale_limit_to_interval(self, limit: int) -> int:
         """Return the number of requests that a rate limit allows in one counting interval, whose
         length is the setting `timer_interval`.
 
@@ -259,9 +259,9 @@ class RateLimitTable:
         sampled_at = self.arena.u64(_LOAD_SAMPLE_TIME_OFFSET)
         return sampled_at != 0 and now_ms < sampled_at + _MAX_LOAD_SAMPLE_AGE_MS
 
-    def recently_admitted_count(self, offset: int, algorithm: int, now_ms: int) -> int:
+    def recently_admitted_count(self, limiter_offset: int, algorithm: int, now_ms: int) -> int:
         """Return how many requests this node has recently let through one rate limiter (pipe).
-        `offset` is the offset of the pipe's entry in the table.
+        `limiter_offset` is the offset of the pipe's entry in the table.
         """
         if algorithm == _SLIDING_WINDOW_ALGORITHM:
             oldest_epoch = (
@@ -269,14 +269,14 @@ class RateLimitTable:
             ) & _MASK32
             span = self._time_slots_per_window - 1 + _MAX_CLOCK_SKEW_INTERVALS
             return self.arena.sum_recent_counts(
-                offset + _REQUESTS_PER_TIME_SLOT_OFFSET,
+                limiter_offset + _REQUESTS_PER_TIME_SLOT_OFFSET,
                 self._time_slots_per_pipe,
                 oldest_epoch,
                 span,
             )
         if algorithm == _PER_SECOND_ALGORITHM:
-            return self._admitted_in_last_second(offset, now_ms)
-        return self._sliding_window_count(offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms)
+            return self._admitted_in_last_second(limiter_offset, now_ms)
+        return self._sliding_window_count(limiter_offset + _ADMITTED_REQUEST_COUNTS_OFFSET, now_ms)
 
     def _remaining_quota(self, offset: int, limit: int, now_ms: int) -> int:
         """Return how much of a cluster-wide rate limit is left for this node.
@@ -418,7 +418,7 @@ class RateLimitTable:
         # Do not use the table's seed, because peer nodes identify the pipe by this name.
         return name[: _MAX_PIPE_NAME_BYTES - 17] + b"~%016x" % hash64(name, 0)
 
-    def find_or_create_pipe(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
+    def find_or_create_limiter(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
         """Return the offset of a rate limit pipe's entry, creating it if needed; 0 if that
         fails.
         """
@@ -568,7 +568,7 @@ class RateLimitTable:
         self.arena.put_u32(_PIPE_COUNT_OFFSET, live_count)
         return 0
 
-    def all_pipe_offsets(self) -> list[int]:
+    def all_limiter_offsets(self) -> list[int]:
         """Return the shared memory offsets of the entries of all rate limit pipes."""
         offsets = []
         for index in range(self.hash_index_slot_count):
@@ -577,7 +577,7 @@ class RateLimitTable:
                 offsets.append(self._entry_offset(entry_number - 1))
         return offsets
 
-    def active_pipe_offsets(self, now_ms: int) -> list[int]:
+    def active_limiter_offsets(self, now_ms: int) -> list[int]:
         """Return the shared memory offsets of the rate limiters (pipes) that may have admitted
         requests recently.
         """
@@ -594,6 +594,6 @@ class RateLimitTable:
         return offsets
 
     @property
-    def pipe_count(self) -> int:
+    def limiter_count(self) -> int:
         """The number of rate limit pipes in the table."""
         return self.arena.u32(_PIPE_COUNT_OFFSET)

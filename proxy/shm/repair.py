@@ -117,7 +117,7 @@ def _free_if_leaked(table: SharedHashTable, offset: int) -> bool:
 
 
 def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
-    slot_offset = table.slabs.read_linked_slot_offset(table.bucket_head_offset(hash32))
+    slot_offset = table.slabs.follow_slot_pointer(table.bucket_head_offset(hash32))
     steps = 0
     while (
         slot_offset != 0
@@ -125,7 +125,7 @@ def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
         and steps < _MAX_CHAIN_LENGTH
         and table.slabs.slot_size_at_offset(slot_offset)
     ):
-        slot_offset = table.slabs.read_linked_slot_offset(slot_offset + _SLOT_NEXT_LINK_OFFSET)
+        slot_offset = table.slabs.follow_slot_pointer(slot_offset + _SLOT_NEXT_LINK_OFFSET)
         steps += 1
     return slot_offset == offset
 
@@ -183,7 +183,7 @@ def _build_report(
     return TableCheckReport(
         kind=table.arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0").decode(),
         record_count=records,
-        statistics_total=gauge_sum,
+        total_item_count=gauge_sum,
         free_slots=free,
         leaked_slots=leaked,
         total_slots=slots,
@@ -234,7 +234,7 @@ def _check_hash_chain(
     gauge_sum = 0
     steps = 0
     keys = set()
-    offset = table.slabs.read_linked_slot_offset(table.bucket_head_offset(bucket))
+    offset = table.slabs.follow_slot_pointer(table.bucket_head_offset(bucket))
     while offset != 0:
         if not table.is_valid_record(offset, bucket):
             errors.append(f"bucket {bucket}: the record at {offset} is damaged")
@@ -251,7 +251,7 @@ def _check_hash_chain(
         keys.add(key)
         records += 1
         gauge_sum += table.arena.u32(offset + _SLOT_STATISTICS_VALUE_OFFSET)
-        offset = table.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
+        offset = table.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
     return records, gauge_sum
 
 
@@ -266,9 +266,9 @@ def _check_free_lists(
         for free_list in range(_FREE_LISTS_PER_SIZE_CLASS):
             lock_at = slabs.free_list_lock_offset(size_class, free_list)
             if take_locks:
-                slabs.lock_free_list(size_class, free_list)
+                slabs.acquire_free_list_lock(size_class, free_list)
             try:
-                offset = slabs.read_linked_slot_offset(lock_at + _LOCK_BYTES)
+                offset = slabs.follow_slot_pointer(lock_at + _LOCK_BYTES)
                 while offset != 0:
                     if (
                         slabs.slot_size_at_offset(offset) != size
@@ -281,7 +281,7 @@ def _check_free_lists(
                         break
                     slot_marks[offset >> 5] = 2
                     free += 1
-                    offset = slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
+                    offset = slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
             finally:
                 if take_locks:
                     arena.unlock(lock_at)

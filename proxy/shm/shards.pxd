@@ -8,7 +8,7 @@ cdef uint32_t _SHARD_INDEX_MASK
 
 
 @cython.final
-cdef class ShardTable:
+cdef class CallIdToWorkerMap:
     cdef readonly Arena arena
 
     cpdef int owning_worker(self, uint32_t call_id_hash) except -1

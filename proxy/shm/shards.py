@@ -18,36 +18,36 @@ _SHARDS_OFFSET = layout.HEADER_BYTES
 _SHARD_INDEX_MASK = SHARD_COUNT - 1
 
 
-class ShardTable:
+class CallIdToWorkerMap:
     """The table that maps Call-ID hashes to workers. The supervisor writes it; workers read."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
 
     @staticmethod
-    def create(path: str | None, workers: int) -> ShardTable:
+    def create(path: str | None, workers: int) -> CallIdToWorkerMap:
         """Create a table that divides the Call-ID hashes evenly among the workers 0 to `workers` -
         1.
         """
         size = _SHARDS_OFFSET + 2 * SHARD_COUNT
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (SHARD_COUNT,))
-        shards = ShardTable(arena)
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (SHARD_COUNT,))
+        shards = CallIdToWorkerMap(arena)
         shards.distribute_shards(list(range(workers)))
         return shards
 
     @staticmethod
-    def from_arena(arena: Arena) -> ShardTable:
+    def from_shared_memory(arena: Arena) -> CallIdToWorkerMap:
         """Attach to the Call-ID-to-worker table in an existing shared memory mapping, without
         modifying it.
         """
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             header.sizes_and_offsets[0] != SHARD_COUNT
             or arena.size < _SHARDS_OFFSET + 2 * SHARD_COUNT,
         )
-        return ShardTable(arena)
+        return CallIdToWorkerMap(arena)
 
     def owning_worker(self, call_id_hash: int) -> int:
         """Return the index of the worker that owns a Call-ID hash."""
@@ -64,10 +64,10 @@ class ShardTable:
         for shard in range(SHARD_COUNT):
             self.assign_shard(shard, workers[shard % len(workers)])
 
-    def copy(self) -> ShardTable:
+    def copy(self) -> CallIdToWorkerMap:
         """Return a copy of this mapping from Call-ID hashes to workers. Later changes to the shared
         table do not affect the copy.
         """
-        copied = ShardTable.create(None, 1)
+        copied = CallIdToWorkerMap.create(None, 1)
         copied.distribute_shards([self.owning_worker(shard) for shard in range(SHARD_COUNT)])
         return copied

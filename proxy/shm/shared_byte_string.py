@@ -39,13 +39,13 @@ class SharedByteString:
         It is in anonymous shared memory if `path` is None.
         """
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (size,))
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (size,))
         return SharedByteString(arena)
 
     @staticmethod
-    def from_arena(arena: Arena) -> SharedByteString:
+    def from_shared_memory(arena: Arena) -> SharedByteString:
         """Attach to the byte string in an existing shared memory mapping, without modifying it."""
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[0]
             != arena.size,
@@ -53,7 +53,7 @@ class SharedByteString:
         return SharedByteString(arena)
 
     @property
-    def write_count(self) -> int:
+    def modification_count(self) -> int:
         """A counter that changes with every write; 0 before the first write."""
         return self.arena.u32(_WRITE_COUNT_OFFSET)
 

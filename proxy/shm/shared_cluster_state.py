@@ -97,7 +97,7 @@ class SharedClusterState:
         yet.
         """
         arena = layout.allocate_shared_file(path, _FILE_BYTES)
-        layout.write_header(
+        layout.write_file_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (_MAX_SHARING_TAGS, _MAX_CLUSTERS)
         )
         state = SharedClusterState(arena, node, tags, clusters)
@@ -105,14 +105,14 @@ class SharedClusterState:
         return state
 
     @staticmethod
-    def from_arena(
+    def from_shared_memory(
         arena: Arena, node: int, tags: Sequence[str] = (), clusters: Sequence[int] = (1,)
     ) -> SharedClusterState:
         """Attach to the cluster state in an existing shared memory mapping, without modifying
         it.
         """
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             header.sizes_and_offsets[:2] != (_MAX_SHARING_TAGS, _MAX_CLUSTERS)
             or arena.size != _FILE_BYTES,
@@ -121,30 +121,30 @@ class SharedClusterState:
 
     # -- sharing tags ------------------------------------------------------------------------------
 
-    def is_active_for_tag(self, tag: bytes) -> bool:
+    def is_sharing_tag_active_here(self, tag: bytes) -> bool:
         """Return True if a sharing tag is configured on this node and active here."""
         offset = self.offset_by_sharing_tag.get(tag)
         if offset is None:
             return False
         return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
 
-    def is_responsible_for_record(self, tag: bytes, owner: int) -> bool:
+    def is_this_node_responsible(self, sharing_tag: bytes, owner_node: int) -> bool:
         """Return True if this node, rather than a peer, must act on a replicated record.
 
-        An example is sending NAT keepalives for a binding. If the record's sharing tag `tag` is
-        configured here, the node that is active for that tag is responsible. Otherwise the node
-        with the ID `owner` is.
+        An example is sending NAT keepalives for a binding. If the record's sharing tag
+        `sharing_tag` is configured here, the node that is active for that tag is responsible.
+        Otherwise the node with the ID `owner_node` is.
         """
-        offset = self.offset_by_sharing_tag.get(tag)
+        offset = self.offset_by_sharing_tag.get(sharing_tag)
         if offset is None:
-            return owner == self.local_node_id
+            return owner_node == self.local_node_id
         return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
 
     def has_sharing_tag(self, tag: bytes) -> bool:
         """Return True if the sharing tag is configured on this node."""
         return tag in self.offset_by_sharing_tag
 
-    def sharing_tag_state_version(self, tag: bytes) -> int:
+    def version_of_sharing_tag(self, tag: bytes) -> int:
         """Return a sharing tag's epoch, a number that increases whenever its state changes.
 
         Return 0 if the tag has never changed or is not configured.
@@ -169,7 +169,7 @@ class SharedClusterState:
 
     # -- expiry horizon ----------------------------------------------------------------------------
 
-    def expiry_cutoffs(self, tag: bytes = b"") -> tuple[int, int, int]:
+    def expiry_cutoffs(self, sharing_tag: bytes = b"") -> tuple[int, int, int]:
         """Return the limits for removing expired records and tombstones from a replicated table.
 
         The result is (node ID, grace period in seconds, tombstone cutoff). Records created by that
@@ -177,13 +177,13 @@ class SharedClusterState:
         because their expiry times refer to another node's clock. Tombstones (markers of deleted
         records) with a version below the cutoff can be dropped.
 
-        The node ID is normally this node's. If `tag` names a sharing tag, all records are treated
-        alike instead. On the tag's active node the grace period is 0, so all records expire on
-        time. On a backup node the node ID is 0, so all records get the grace period.
+        The node ID is normally this node's. If `sharing_tag` names a sharing tag, all records are
+        treated alike instead. On the tag's active node the grace period is 0, so all records expire
+        on time. On a backup node the node ID is 0, so all records get the grace period.
         """
         local_node = self.local_node_id
         grace_s = self.arena.u64(_EXPIRY_GRACE_SECONDS_OFFSET)
-        offset = self.offset_by_sharing_tag.get(tag)
+        offset = self.offset_by_sharing_tag.get(sharing_tag)
         if offset is not None:
             if self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0:
                 grace_s = 0
@@ -246,7 +246,7 @@ class SharedClusterState:
         """
         self.arena.put_u64(_PEER_SYNC_STATE_OFFSET, state)
 
-    def clusterer_run_id(self) -> int:
+    def clusterer_instance_id(self) -> int:
         """Return the ID of the latest run of the clusterer process. It changes whenever that
         process restarts.
 
@@ -254,9 +254,9 @@ class SharedClusterState:
         """
         return self.arena.u64(_CLUSTERER_RUN_ID_OFFSET)
 
-    def set_clusterer_run_id(self, epoch: int) -> None:
+    def set_clusterer_instance_id(self, instance_id: int) -> None:
         """Store the ID of the current run of the clusterer process.
 
         Only the clusterer may call this.
         """
-        self.arena.put_u64(_CLUSTERER_RUN_ID_OFFSET, epoch)
+        self.arena.put_u64(_CLUSTERER_RUN_ID_OFFSET, instance_id)

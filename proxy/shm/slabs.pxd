@@ -35,7 +35,7 @@ cdef class SlabAllocator:
     @cython.locals(page="size_t", size="size_t", offset="size_t", size_class="int")
     cpdef size_t slot_size_at_offset(self, size_t position) except? 0
     @cython.locals(offset="size_t")
-    cpdef size_t read_linked_slot_offset(self, size_t link_offset) except? 1
+    cpdef size_t follow_slot_pointer(self, size_t pointer_offset) except? 1
     @cython.locals(size_units="size_t", size_class="int", alloc_flags="int", offset="size_t")
     cpdef size_t allocate_slot(self, size_t size, uint32_t hash32,
         size_t replaced_slot_size) except 0
@@ -73,6 +73,6 @@ cdef class SlabAllocator:
                    head="size_t")
     cpdef int rebuild_free_list(self, int size_class, int free_list) except -1
     cpdef size_t free_list_lock_offset(self, int size_class, int free_list)
-    cpdef int lock_free_list(self, int size_class, int free_list) except -1
+    cpdef int acquire_free_list_lock(self, int size_class, int free_list) except -1
     @cython.locals(lock_at="size_t", lock_result="int")
     cpdef bint recover_abandoned_free_list(self, int size_class, int free_list) except -1

@@ -35,7 +35,7 @@ free.
 
 Slot layout, by byte offset:
 
-- 0: u32 generation, the slot's use count; with the reference it forms the record's *commit stamp*
+- 0: u32 generation, the slot's use count; with the reference it forms the record's *CAS token*
 - 4: u32 next slot in the bucket's chain or the free list
 - 8: u32 state: 0 (free), `CLAI` (claimed) or `LIVE`
 - 12: u32 checksum of everything that follows
@@ -144,11 +144,11 @@ class SlabAllocator:
             return 0
         return size
 
-    def read_linked_slot_offset(self, link_offset: int) -> int:
-        """Read the link to a slot that is stored at `link_offset`; return the slot's offset, or 0
-        if none.
+    def follow_slot_pointer(self, pointer_offset: int) -> int:
+        """Read the link to a slot that is stored at `pointer_offset`; return the slot's offset, or
+        0 if none.
         """
-        offset = self.arena.u32(link_offset)
+        offset = self.arena.u32(pointer_offset)
         return offset << 5
 
     def allocate_slot(self, size: int, hash32: int, replaced_slot_size: int) -> int:
@@ -244,7 +244,7 @@ class SlabAllocator:
 
     def _pop_free_slot(self, size_class: int, free_list: int, hash32: int, alloc_flags: int) -> int:
         head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
-        offset = self.read_linked_slot_offset(head_at)
+        offset = self.follow_slot_pointer(head_at)
         if offset == 0:
             return 0
         if (
@@ -252,7 +252,7 @@ class SlabAllocator:
             or self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE
         ):
             self.rebuild_free_list(size_class, free_list)
-            offset = self.read_linked_slot_offset(head_at)
+            offset = self.follow_slot_pointer(head_at)
             if offset == 0:
                 return 0
         if (
@@ -352,7 +352,7 @@ class SlabAllocator:
             if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE:
                 return False
             slot_generation = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
-            # commit stamps must not repeat after the page is reused
+            # CAS tokens must not repeat after the page is reused
             if slot_generation > generation:
                 generation = slot_generation
             offset += size
@@ -430,7 +430,7 @@ class SlabAllocator:
             + (size_class * _FREE_LISTS_PER_CLASS + free_list) * _CACHE_LINE_BYTES
         )
 
-    def lock_free_list(self, size_class: int, free_list: int) -> int:
+    def acquire_free_list_lock(self, size_class: int, free_list: int) -> int:
         """Lock a free list, rebuilding it if the previous holder died. May raise LockTimeout."""
         if self.arena.lock(self.free_list_lock_offset(size_class, free_list)):
             self._recover_free_list(size_class, free_list)

@@ -24,9 +24,9 @@ cdef int _MAX_LOCK_FREE_READ_ATTEMPTS
 cdef class SharedHashTable(HashChains):
     cdef public object crash_recovery_result
     cdef public size_t leaked_slot_scan_cursor
-    cdef readonly uint64_t stamp_of_last_written_record, stamp_of_last_read_record
+    cdef readonly uint64_t cas_token_of_last_written_record, cas_token_of_last_read_record
 
-    cpdef tuple read_with_commit_stamp(self, bytes key)
+    cpdef tuple read_with_cas_token(self, bytes key)
     @cython.locals(hash32="uint32_t", offset="size_t", epoch_at="size_t", epoch="uint32_t",
                    attempt="int", key_length="size_t", length="size_t", payload="bytes")
     cpdef bytes read(self, bytes key)
@@ -37,22 +37,22 @@ cdef class SharedHashTable(HashChains):
     @cython.locals(offset="size_t")
     cdef int _prefetch_record(self, size_t reference, size_t record_bytes) except -1
     @cython.locals(hash32="uint32_t", stripe_offset="size_t")
-    cpdef bint commit(self, bytes key, uint64_t commit_stamp, bytes payload, uint64_t expires_at,
-                      uint32_t gauge_value) except -1
-    cpdef int set_legacy_no_loss_until_time(self, uint64_t now) except -1
+    cpdef bint commit(self, bytes key, uint64_t cas_token, bytes payload, uint64_t expires_at,
+                      uint32_t item_count) except -1
+    cpdef int write_integrity_timestamp_for_old_releases(self, uint64_t now) except -1
     cpdef uint64_t expires_at(self, bytes key) except? 0
     @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", heads="bytes", offset="Py_ssize_t")
     cpdef tuple scan(self, Py_ssize_t cursor, Py_ssize_t limit)
     cpdef list scan_bucket(self, uint32_t bucket)
     @cython.locals(bucket="uint32_t")
-    cpdef list scan_stripe(self, uint32_t stripe)
+    cpdef list records_in_lock_stripe(self, uint32_t stripe)
     @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", heads="bytes", offset="Py_ssize_t")
     cpdef tuple scan_expired(self, uint64_t now, Py_ssize_t cursor, Py_ssize_t limit)
     @cython.locals(offset="size_t", stripe_offset="size_t")
     cdef bytes _read_locked(self, bytes key, uint32_t hash32)
     @cython.locals(offset="size_t", new_slot="size_t", link_offset="size_t", next_link="uint32_t",
                    old_gauge_value="int64_t", stripe_at="size_t", old_size="size_t")
-    cdef bint _commit_locked(self, bytes key, uint32_t hash32, uint64_t commit_stamp, bytes payload,
+    cdef bint _commit_locked(self, bytes key, uint32_t hash32, uint64_t cas_token, bytes payload,
                              uint64_t expires_at, uint32_t gauge_value) except -1
     cdef int _raise_if_full(self) except -1
     @cython.locals(offset="size_t", key_length="size_t", length="size_t")

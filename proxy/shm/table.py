@@ -18,7 +18,7 @@ validated before use, so corrupt data never causes a crash.
 The steps of a write, and the recovery if the writer is killed after each:
 
 1. Lock the stripe. The next writer gets `EOWNERDEAD`, verifies the chains and recounts them.
-2. Compare the stamp. Recovery is as for step 1.
+2. Compare the CAS token. Recovery is as for step 1.
 3. Lock a free list; store hash, generation and state = claimed. The list is rebuilt from the slot
 states, and the scavenger frees the slot.
 4. Advance the list head and unlock the list. The scavenger frees the slot.
@@ -96,25 +96,27 @@ class SharedHashTable(HashChains):
         super().__init__(arena, geometry, seed)
         self.crash_recovery_result: layout.TableRecoveryResult | None = None
         self.leaked_slot_scan_cursor = 0
-        # commit stamp of the record written by the last commit
-        self.stamp_of_last_written_record = 0
-        self.stamp_of_last_read_record = 0  # commit stamp of the record returned by the last `read`
+        # CAS token of the record written by the last commit
+        self.cas_token_of_last_written_record = 0
+        self.cas_token_of_last_read_record = (
+            0  # CAS token of the record returned by the last `read`
+        )
 
     # -- records ---------------------------------------------------------------------------------
 
-    def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return a record's payload and commit stamp, or (None, 0) if the key is absent.
+    def read_with_cas_token(self, key: bytes) -> tuple[bytes | None, int]:
+        """Return a record's payload and CAS token, or (None, 0) if the key is absent.
 
-        The commit stamp is a number that changes whenever the record is written. Pass it to
-        `commit`, which uses it to detect a concurrent change.
+        The CAS (compare-and-swap) token is a number that changes whenever the record is written.
+        Pass it to `commit`, which uses it to detect a concurrent change.
         """
-        return self.read(key), self.stamp_of_last_read_record
+        return self.read(key), self.cas_token_of_last_read_record
 
     def read(self, key: bytes) -> bytes | None:
         """Return the payload stored under a key, or None if it is absent.
 
-        This also sets `stamp_of_last_read_record` to a number that changes whenever the record is
-        written. `commit` needs that number to detect a concurrent change.
+        This also sets `cas_token_of_last_read_record` to a number that changes whenever the record
+        is written. `commit` needs that number to detect a concurrent change.
         """
         hash32 = self.hash_key(key)
         epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_CHANGE_COUNT_OFFSET
@@ -123,7 +125,7 @@ class SharedHashTable(HashChains):
             offset = self._find_slot(key, hash32)
             if offset == 0:
                 if self.arena.is_unchanged(epoch_at, epoch):
-                    self.stamp_of_last_read_record = 0
+                    self.cas_token_of_last_read_record = 0
                     return None
                 continue
             if offset == _CORRUPT_CHAIN:
@@ -135,7 +137,7 @@ class SharedHashTable(HashChains):
             ) % _PAGE_BYTES + _SLOT_HEADER_BYTES + key_length + length > _PAGE_BYTES:
                 continue
             payload = self.arena.copy(offset + _SLOT_HEADER_BYTES + key_length, length)
-            self.stamp_of_last_read_record = self._commit_stamp_of_record(offset)
+            self.cas_token_of_last_read_record = self._cas_token_of_record(offset)
             if self.arena.is_unchanged(epoch_at, epoch):
                 return payload
         return self._read_locked(key, hash32)
@@ -182,10 +184,10 @@ class SharedHashTable(HashChains):
     def commit(
         self,
         key: bytes,
-        commit_stamp: int,
+        cas_token: int,
         payload: bytes | None,
         expires_at: int,
-        gauge_value: int,
+        item_count: int,
     ) -> bool:
         """Write a record, provided that no other process has changed it since it was read.
 
@@ -194,16 +196,16 @@ class SharedHashTable(HashChains):
 
         Args:
             key: The record's key.
-            commit_stamp: The number from `read_with_commit_stamp`, or 0 to insert a new record.
+            cas_token: The number from `read_with_cas_token`, or 0 to insert a new record.
             payload: The new content, or None to delete the record.
             expires_at: The expiry time. Its unit depends on the table.
-            gauge_value: What the record adds to `statistics_total`, such as its number of bindings.
+            item_count: What the record adds to `total_item_count`, such as its number of bindings.
         """
         hash32 = self.hash_key(key)
         stripe_offset = self.stripe_lock_offset(hash32)
         self.lock_stripe(hash32 & self.lock_stripe_mask)
         try:
-            return self._commit_locked(key, hash32, commit_stamp, payload, expires_at, gauge_value)
+            return self._commit_locked(key, hash32, cas_token, payload, expires_at, item_count)
         finally:
             self.arena.unlock(stripe_offset)
 
@@ -240,7 +242,7 @@ class SharedHashTable(HashChains):
         """Return (key, payload) for all records in one bucket."""
         return [(row[0], row[1]) for row in self._read_bucket(bucket, False, 0)]
 
-    def scan_stripe(self, stripe: int) -> list[tuple[bytes, bytes]]:
+    def records_in_lock_stripe(self, stripe: int) -> list[tuple[bytes, bytes]]:
         """Return (key, payload) for all records in a stripe (the buckets that share one lock).
 
         This is needed when the change log reports that any record of the stripe may have changed.
@@ -279,7 +281,7 @@ class SharedHashTable(HashChains):
         return self._sum_stripe_record_counts()
 
     @property
-    def statistics_total(self) -> int:
+    def total_item_count(self) -> int:
         """The sum over all records of a per-record count that is kept for statistics.
 
         What is counted depends on the table. In the location table it is the live bindings.
@@ -300,21 +302,21 @@ class SharedHashTable(HashChains):
         return self.slabs.pages_offset + used_pages * layout.PAGE_BYTES
 
     @property
-    def file_bytes(self) -> int:
+    def file_size_bytes(self) -> int:
         """The size of the file in bytes."""
         return self.arena.size
 
     @property
-    def recovered_abandoned_lock_count(self) -> int:
+    def lock_recovery_count(self) -> int:
         """The number of locks recovered from processes that died holding them."""
         return self.arena.u64(_RECOVERED_LOCK_COUNT_OFFSET)
 
     @property
-    def recovered_slot_count(self) -> int:
+    def reclaimed_leaked_slot_count(self) -> int:
         """The number of record slots that crashed writers leaked and the periodic cleanup freed."""
         return self.arena.u64(_RECOVERED_SLOT_COUNT_OFFSET)
 
-    def set_legacy_no_loss_until_time(self, now: int) -> int:
+    def write_integrity_timestamp_for_old_releases(self, now: int) -> int:
         """Store in the file header the time (`now`) up to which the table has lost no records.
 
         Only older sipherd releases read this timestamp.
@@ -322,11 +324,11 @@ class SharedHashTable(HashChains):
         self.arena.put_u64(_LEGACY_NO_LOSS_UNTIL_TIME_OFFSET, now)
         return 0
 
-    def close(self, clean: bool = False) -> None:
-        """Unmap the table. `clean` marks the file as cleanly closed, and may be True only if all
-        other processes have already closed it.
+    def close(self, is_clean_shutdown: bool = False) -> None:
+        """Unmap the table. `is_clean_shutdown` marks the file as cleanly closed, and may be True
+        only if all other processes have already closed it.
         """
-        if clean:
+        if is_clean_shutdown:
             layout.set_clean_shutdown_flag(self.arena, True)
         self.arena.close()
 
@@ -345,7 +347,7 @@ class SharedHashTable(HashChains):
             if offset != 0 and not self.is_valid_record(offset, hash32 & self.bucket_mask):
                 self.remove_corrupt_records_in_stripe(hash32 & self.lock_stripe_mask)
                 offset = self._find_slot_locked(key, hash32)
-            self.stamp_of_last_read_record = self._commit_stamp_of_record(offset) if offset else 0
+            self.cas_token_of_last_read_record = self._cas_token_of_record(offset) if offset else 0
             if offset == 0:
                 return None
             return self.arena.copy(
@@ -359,7 +361,7 @@ class SharedHashTable(HashChains):
         self,
         key: bytes,
         hash32: int,
-        commit_stamp: int,
+        cas_token: int,
         payload: bytes | None,
         expires_at: int,
         gauge_value: int,
@@ -367,7 +369,7 @@ class SharedHashTable(HashChains):
         offset = self._find_slot_locked(key, hash32)
         link_offset = self._offset_of_link_to_found_slot
         if offset == 0:
-            if commit_stamp != 0:
+            if cas_token != 0:
                 return False
             if payload is None:
                 return True
@@ -377,14 +379,14 @@ class SharedHashTable(HashChains):
             self.arena.put_u32(new_slot + _SLOT_NEXT_LINK_OFFSET, self.arena.u32(link_offset))
             self.arena.put_u32(new_slot + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_offset, new_slot >> 5)  # commit point of an insert
-            self.stamp_of_last_written_record = self._commit_stamp_of_record(new_slot)
+            self.cas_token_of_last_written_record = self._cas_token_of_record(new_slot)
             if self.change_ring is not None:
                 self.ring_position_of_last_write = self.change_ring.append_change(
                     self.table_id_in_change_ring, key
                 )
             self._update_counts(hash32, 1, gauge_value)
             return True
-        if self._commit_stamp_of_record(offset) != commit_stamp:
+        if self._cas_token_of_record(offset) != cas_token:
             return False
         old_gauge_value = self.arena.u32(offset + _SLOT_STATISTICS_VALUE_OFFSET)
         next_link = self.arena.u32(offset + _SLOT_NEXT_LINK_OFFSET)
@@ -401,7 +403,7 @@ class SharedHashTable(HashChains):
             self.arena.put_u32(new_slot + _SLOT_NEXT_LINK_OFFSET, next_link)
             self.arena.put_u32(new_slot + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_offset, new_slot >> 5)  # commit point of a replacement
-            self.stamp_of_last_written_record = self._commit_stamp_of_record(new_slot)
+            self.cas_token_of_last_written_record = self._cas_token_of_record(new_slot)
             if self.change_ring is not None:
                 self.ring_position_of_last_write = self.change_ring.append_change(
                     self.table_id_in_change_ring, key
@@ -438,7 +440,7 @@ class SharedHashTable(HashChains):
 
         The slot is not in a hash chain yet, so readers cannot see the record.
 
-        `gauge_value` is what the record adds to `statistics_total`. `replaced_slot_size` is the
+        `gauge_value` is what the record adds to `total_item_count`. `replaced_slot_size` is the
         slot size of the record that this one replaces, or 0 for a new key.
         """
         key_length = len(key)
@@ -502,7 +504,7 @@ class SharedHashTable(HashChains):
 
         A concurrent change may be missed, but the next check finds it.
         """
-        offset = self.slabs.read_linked_slot_offset(self.bucket_head_offset(bucket))
+        offset = self.slabs.follow_slot_pointer(self.bucket_head_offset(bucket))
         steps = 0
         while offset != 0:
             if (
@@ -512,14 +514,14 @@ class SharedHashTable(HashChains):
             ):
                 return True
             steps += 1
-            offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
+            offset = self.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         return False
 
     def _walk_chain(
         self, bucket: int, only_expired: bool, now: int
     ) -> list[tuple[bytes, bytes, int]] | None:
         rows: list[tuple[bytes, bytes, int]] = []
-        offset = self.slabs.read_linked_slot_offset(self.bucket_head_offset(bucket))
+        offset = self.slabs.follow_slot_pointer(self.bucket_head_offset(bucket))
         steps = 0
         while offset != 0:
             size = self.slabs.slot_size_at_offset(offset)
@@ -536,5 +538,5 @@ class SharedHashTable(HashChains):
                 )
                 rows.append((key, payload, self.arena.u64(offset + _SLOT_EXPIRY_OFFSET)))
             steps += 1
-            offset = self.slabs.read_linked_slot_offset(offset + _SLOT_NEXT_LINK_OFFSET)
+            offset = self.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         return rows

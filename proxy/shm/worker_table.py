@@ -2,8 +2,8 @@
 
 Each worker has a slot, which also selects its inbox, wake-up channel, set of draining calls and
 process table row. Every word has one writer: the supervisor writes commands and the worker writes
-its phase. `commands_version` increases with every change that workers must see, and each worker
-acknowledges it.
+its phase. `latest_command_number` increases with every change that workers must see, and each
+worker acknowledges it.
 
 Layout of `workers.table`: u32 version and u32 stopping flag at 4096, then 192 slots of 64 bytes
 from 4160. A slot has u32 generation, u32 command, u32 phase, u32 acknowledged version and u32
@@ -97,14 +97,14 @@ class WorkerTable:
         """Create a table without workers; anonymous shared memory if `path` is None."""
         size = _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _WORKER_SLOT_BYTES
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (MAX_WORKER_SLOTS,))
+        layout.write_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (MAX_WORKER_SLOTS,))
         return WorkerTable(arena)
 
     @staticmethod
-    def from_arena(arena: Arena) -> WorkerTable:
+    def from_shared_memory(arena: Arena) -> WorkerTable:
         """Attach to the worker table in an existing shared memory mapping, without modifying it."""
         header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
-        layout.raise_if_header_mismatch(
+        layout.raise_if_file_header_invalid(
             arena,
             header.sizes_and_offsets[0] != MAX_WORKER_SLOTS
             or arena.size != _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _WORKER_SLOT_BYTES,
@@ -112,17 +112,17 @@ class WorkerTable:
         return WorkerTable(arena)
 
     @property
-    def commands_version(self) -> int:
+    def latest_command_number(self) -> int:
         """A counter that the supervisor increments to make the workers reread this table."""
         return self.arena.u32(_COMMANDS_VERSION_OFFSET)
 
     # -- written by the supervisor -----------------------------------------------------------------
 
-    def increment_commands_version(self) -> int:
+    def increment_command_number(self) -> int:
         """Increment this table's change counter, which makes all workers reread the supervisor's
         commands. Return the new value.
         """
-        version = self.commands_version + 1 & 0xFFFFFFFF
+        version = self.latest_command_number + 1 & 0xFFFFFFFF
         self.arena.put_u32(_COMMANDS_VERSION_OFFSET, version)
         return version
 
@@ -137,10 +137,10 @@ class WorkerTable:
         self.arena.put_u32(offset + _ACTIVE_CALLS_OFFSET, 0)
         self.arena.put_u64(offset + _RETAINED_LISTENER_MASK_OFFSET, 0)
         self.arena.put_u64(offset + _SOCKET_DROP_BASELINE_OFFSET, _SOCKET_DROP_BASELINE_UNSET)
-        self.reset_phase(worker_slot)
+        self.reset_lifecycle_phase(worker_slot)
         self.set_command(worker_slot, command)
 
-    def reset_phase(self, worker_slot: int) -> None:
+    def reset_lifecycle_phase(self, worker_slot: int) -> None:
         """Reset a worker's slot for a newly started worker process.
 
         The lifecycle phase becomes `BEGINNING`, and all of the supervisor's commands so far count
@@ -148,7 +148,7 @@ class WorkerTable:
         """
         offset = _slot_offset(worker_slot)
         self.arena.put_u32(offset + _WORKER_PHASE_OFFSET, WorkerPhase.BEGINNING)
-        self.arena.put_u32(offset + _ACKED_COMMANDS_VERSION_OFFSET, self.commands_version)
+        self.arena.put_u32(offset + _ACKED_COMMANDS_VERSION_OFFSET, self.latest_command_number)
 
     def set_command(self, worker_slot: int, command: WorkerCommand) -> None:
         """Set what the supervisor tells a worker to do, such as serve, drain or exit."""
@@ -160,7 +160,7 @@ class WorkerTable:
         """
         self.arena.put_u32(_IS_STOPPING_OFFSET, 1)
 
-    def set_listeners_kept_while_draining(self, worker_slot: int, listeners: int) -> None:
+    def set_listeners_of_draining_worker(self, worker_slot: int, listeners: int) -> None:
         """Set which listening sockets a draining worker must continue to read.
 
         `listeners` is a bit mask that uses that worker's own listener indexes.
@@ -188,7 +188,7 @@ class WorkerTable:
             _slot_offset(worker_slot) + _SOCKET_DROP_BASELINE_OFFSET, drop_count & _MASK64
         )
 
-    def socket_drop_baseline(self, worker_slot: int) -> int | None:
+    def last_kernel_drop_count(self, worker_slot: int) -> int | None:
         """Return the kernel's count of dropped datagrams on a worker's sockets as it was last
         stored, or None if it never was. New drops are counted relative to this value.
         """
@@ -197,13 +197,13 @@ class WorkerTable:
             return None
         return baseline if baseline < _SOCKET_DROP_BASELINE_UNSET else baseline - _MASK64 - 1
 
-    def ack_commands_version(self, worker_slot: int, version: int) -> None:
+    def acknowledge_supervisor_commands(self, worker_slot: int, version: int) -> None:
         """Tell the supervisor that a worker has applied this table's changes up to `version`."""
         self.arena.put_u32(_slot_offset(worker_slot) + _ACKED_COMMANDS_VERSION_OFFSET, version)
 
     # -- read by any process -----------------------------------------------------------------------
 
-    def get_command(self, worker_slot: int) -> WorkerCommand:
+    def get_supervisor_command(self, worker_slot: int) -> WorkerCommand:
         """Return what the supervisor currently tells a worker to do, such as serve, drain or
         exit.
         """
@@ -220,8 +220,8 @@ class WorkerTable:
         """
         return WorkerPhase(self.arena.u32(_slot_offset(worker_slot) + _WORKER_PHASE_OFFSET))
 
-    def acked_commands_version(self, worker_slot: int) -> int:
-        """Return the last `commands_version` that a worker has acknowledged.
+    def last_acknowledged_command_number(self, worker_slot: int) -> int:
+        """Return the last `latest_command_number` that a worker has acknowledged.
 
         The worker has applied all of the supervisor's commands up to that version.
         """
@@ -231,7 +231,7 @@ class WorkerTable:
         """Return the number of calls that a draining worker still has."""
         return self.arena.u32(_slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET)
 
-    def listeners_kept_while_draining(self, worker_slot: int) -> int:
+    def listener_mask_of_draining_worker(self, worker_slot: int) -> int:
         """Return the bit mask of the listening sockets that a draining worker must continue to
         read.
         """
@@ -254,9 +254,11 @@ class WorkerTable:
         return self._active_and_draining_slots()[2]
 
     def _active_and_draining_slots(self) -> tuple[int, list[int], list[int]]:
-        version = self.commands_version
+        version = self.latest_command_number
         if self._cached_active_and_draining_slots[0] != version:
-            commands = [self.get_command(worker_slot) for worker_slot in range(MAX_WORKER_SLOTS)]
+            commands = [
+                self.get_supervisor_command(worker_slot) for worker_slot in range(MAX_WORKER_SLOTS)
+            ]
             running = [
                 worker_slot
                 for worker_slot, command in enumerate(commands)

@@ -11,7 +11,7 @@ cdef tuple _HASH_FUNCTIONS
 cdef object _SESS_ALGORITHMS
 cdef BytesBuilder _hash_input_buffer
 
-cpdef bytes compute_ha1(int hash_index, bytes username, bytes realm, bytes password)
+cpdef bytes compute_ha1(int algorithm_index, bytes username, bytes realm, bytes password)
 cpdef tuple compute_all_ha1s(bytes username, bytes realm, bytes password)
 @cython.locals(draft=BytesBuilder)
 cpdef bytes build_challenge(bytes realm, bytes nonce, int algorithm, bytes qop, bint stale)

@@ -32,9 +32,9 @@ _hash_input_buffer = BytesBuilder()
 DUMMY_HA1S = (b"0" * 32, b"0" * 64, b"0" * 64)  # placeholder HA1s for an unknown user
 
 
-def compute_ha1(hash_index: int, username: bytes, realm: bytes, password: bytes) -> bytes:
-    """Compute HA1 (RFC 7616 §3.4.2) with the hash function at `hash_index` in `HASH_NAMES`."""
-    text: str = _HASH_FUNCTIONS[hash_index](b":".join((username, realm, password))).hexdigest()
+def compute_ha1(algorithm_index: int, username: bytes, realm: bytes, password: bytes) -> bytes:
+    """Compute HA1 (RFC 7616 §3.4.2) with the hash function at `algorithm_index` in `HASH_NAMES`."""
+    text: str = _HASH_FUNCTIONS[algorithm_index](b":".join((username, realm, password))).hexdigest()
     return text.encode()
 
 

@@ -133,7 +133,7 @@ cdef inline int skip_lws(Bytes p, int i, int end) noexcept:
 @cython.locals(p="const unsigned char *")
 cdef bytes slice_bytes(bytes data, Py_ssize_t start, Py_ssize_t end)
 cpdef object as_bytes(object text)
-cpdef object as_text(object text)
+cpdef object ensure_str(object text)
 cdef int skip_digits(Bytes data, int pos, int end) noexcept
 @cython.locals(i=int, digit=int, value="long long")
 cdef long long scan_number(Bytes data, int start, int end, long long limit) noexcept

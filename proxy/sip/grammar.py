@@ -349,7 +349,7 @@ def as_bytes(text: str | bytes) -> bytes:
     return text
 
 
-def as_text(text: str | bytes) -> str:
+def ensure_str(text: str | bytes) -> str:
     """Decode bytes as UTF-8, or return a str unchanged.
 
     Invalid bytes are preserved as surrogates, so that `as_bytes` restores them exactly.

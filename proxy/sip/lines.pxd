@@ -46,7 +46,7 @@ cdef int skip_header_name(Bytes data, int start, int end) except -2
 @cython.locals(offset=int)
 cdef int _check_header_name_without_colon(Bytes data, int start, int pos, int end) except -2
 @cython.locals(byte="unsigned char", next_byte="unsigned char")
-cdef int validate_unprintable_header_byte(Bytes data, int start, int pos, int end) except -2
+cdef int skip_control_or_non_ascii_byte(Bytes data, int start, int pos, int end) except -2
 @cython.locals(offset=int)
 cdef int _skip_fold(Bytes data, int pos) except -1
 @cython.locals(quoted=bint, i=int, byte="unsigned char", escaped="unsigned char")

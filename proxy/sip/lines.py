@@ -227,7 +227,7 @@ def _check_header_name_without_colon(data: bytes, start: int, pos: int, end: int
     raise BadMessage("A header line without a name and a colon")
 
 
-def validate_unprintable_header_byte(data: bytes, start: int, pos: int, end: int) -> int:
+def skip_control_or_non_ascii_byte(data: bytes, start: int, pos: int, end: int) -> int:
     """Validate a non-printable or non-ASCII byte in a header value and return the next index.
 
     Return -1 for an LF without a CR, which means that the message must be normalised first.
@@ -278,7 +278,7 @@ def _skip_quoted_pairs(data: bytes, start: int, end: int) -> int:
     while data[i] != ord("\r") or data[i + 1] != ord("\n") or data[i + 2] == 32 or data[i + 2] == 9:
         byte = data[i]
         if i >= end or byte >= 0x80 or byte == ord("\r") or byte == ord("\n"):
-            i = validate_unprintable_header_byte(data, start, i, end)
+            i = skip_control_or_non_ascii_byte(data, start, i, end)
             if i < 0:
                 return -1
             continue

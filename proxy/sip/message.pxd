@@ -22,7 +22,7 @@ from proxy.sip.lines cimport (
     request_uri_end,
     normalize_message,
     skip_header_name,
-    validate_unprintable_header_byte,
+    skip_control_or_non_ascii_byte,
     skip_request_uri,
     skip_status_line,
     skip_version,

@@ -42,11 +42,11 @@ if not cython.compiled:
         normalize_message,
         raise_if_call_id_is_invalid,
         request_uri_end,
+        skip_control_or_non_ascii_byte,
         skip_header_name,
         skip_request_uri,
         skip_status_line,
         skip_version,
-        validate_unprintable_header_byte,
     )
     from proxy.sip.values import scan_cseq, scan_from_and_to, scan_via
 
@@ -375,7 +375,7 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
             if is_crlf and data[pos + 2] != 32 and data[pos + 2] != 9:
                 break
             offset = pos
-            pos = validate_unprintable_header_byte(data, value, offset, end)
+            pos = skip_control_or_non_ascii_byte(data, value, offset, end)
             if pos < 0:
                 return -1
             if offset == value and data[offset] == ord("\r"):

@@ -63,12 +63,12 @@ cdef class MessageEdits:
     @cython.locals(index=int, value=bytes)
     cdef int add_header_edits(self, Message message, tuple edits) except -1
     @cython.locals(data=bytes, copied_end=int, index=int, text=bytes)
-    cdef bytes apply(self, BytesBuilder draft, Message message)
+    cdef bytes apply(self, BytesBuilder output_buffer, Message message)
 
 @cython.locals(index=int, number=bytes, draft=BytesBuilder, message_edits=MessageEdits)
 cpdef bytes build_forwarded_request(
-    Message request, bytes request_uri, bytes via, bytes top_via, int max_forwards,
-    int drop_routes=*, bytes insert=*, tuple edits=*, bytes branch=*,
+    Message request, bytes request_uri, bytes own_via, bytes sender_via, int max_forwards,
+    int drop_routes=*, bytes added_headers=*, tuple edits=*, bytes branch=*,
 )
 @cython.locals(
     data=bytes, p=Bytes, index=int, end=int, next_via_start=int, message_edits=MessageEdits,

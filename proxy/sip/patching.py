@@ -284,57 +284,57 @@ class MessageEdits:
                 self.add(message.value_start[index], message.value_end[index], value)
         return 0
 
-    def apply(self, draft: BytesBuilder, message: Message) -> bytes:
-        """Append the message's headers and body to the buffer `draft` with all edits applied, and
-        return the resulting bytes.
+    def apply(self, output_buffer: BytesBuilder, message: Message) -> bytes:
+        """Append the message's headers and body to the buffer `output_buffer` with all edits
+        applied, and return the resulting bytes.
         """
         data = message.data
         copied_end = message.first_line_end
         for index in range(self.count):
             if self.start_offsets[index] < copied_end:
                 raise ValueError("two edits of the same header line")
-            draft.add_slice(data, copied_end, self.start_offsets[index])
-            draft.add(self.replacements[index])
+            output_buffer.add_slice(data, copied_end, self.start_offsets[index])
+            output_buffer.add(self.replacements[index])
             copied_end = self.end_offsets[index]
-        draft.add_slice(data, copied_end, message.body_end)
-        return draft.to_bytes()
+        output_buffer.add_slice(data, copied_end, message.body_end)
+        return output_buffer.to_bytes()
 
 
 def build_forwarded_request(
     request: Message,
     request_uri: bytes,
-    via: bytes,
-    top_via: bytes,
+    own_via: bytes,
+    sender_via: bytes,
     max_forwards: int,
     drop_routes: int = 0,
-    insert: bytes = b"",
+    added_headers: bytes = b"",
     edits: tuple[tuple[int, bytes | None], ...] = (),
     branch: bytes = b"",
 ) -> bytes:
     """Build the forwarded copy of a request (RFC 3261 §16.6).
 
     Args:
-        via: This proxy's Via line, which becomes the first header.
-        top_via: The value that replaces the sender's Via value.
+        own_via: This proxy's Via line, which becomes the first header.
+        sender_via: The value that replaces the sender's Via value.
         max_forwards: The new Max-Forwards; a negative value leaves it unchanged.
         drop_routes: The number of Route values to remove.
-        insert: Extra header lines, which follow this proxy's Via.
+        added_headers: Extra header lines, which follow this proxy's Via.
         edits: Pairs of header index and new value. None removes the line.
-        branch: If given, it is appended to `via`, which must then end in `branch=`.
+        branch: If given, it is appended to `own_via`, which must then end in `branch=`.
     """
     draft = _reusable_message_builder
     draft.reset()
     draft.add_slice(request.data, request.start, request.start + len(request.method) + 1)
     draft.add(request_uri)
     draft.add(b" SIP/2.0\r\n")
-    draft.add(via)
+    draft.add(own_via)
     if branch:
         draft.add(branch)
         draft.add(b"\r\n")
-    draft.add(insert)
+    draft.add(added_headers)
     message_edits = _reusable_message_edits
     message_edits.clear()
-    message_edits.add(request.via_offsets[14], request.via_offsets[13], top_via)
+    message_edits.add(request.via_offsets[14], request.via_offsets[13], sender_via)
     if max_forwards >= 0:
         index = request.first_header_index(MAX_FORWARDS)
         number = _DECIMAL_TEXT_BY_NUMBER[max_forwards]

@@ -30,7 +30,9 @@ DIALOG_TAG_PARAM_PATTERN = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s
 METHODS_REFERRING_TO_OWN_REQUEST: Final = ("PRACK", "SUBSCRIBE")
 
 
-def shift_cseq_references(request: Message, map_cseq: Callable[[int], int]) -> dict[int, bytes]:
+def renumber_cseq_in_rack_and_event(
+    request: Message, map_cseq: Callable[[int], int]
+) -> dict[int, bytes]:
     """Renumber the CSeq that a request's RAck or `Event: refer;id=` header refers to.
 
     This is needed when the proxy has changed the CSeq of the earlier request. `map_cseq` maps the

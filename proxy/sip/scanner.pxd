@@ -20,7 +20,7 @@ cdef unsigned long long _MASK_TO_LOWERCASE_CALL_ID_NAME, _CALL_ID_HEADER_PREFIX
 @cython.locals(p=Bytes, end=int, i=int)
 cpdef int classify_datagram(bytes data) except -1
 @cython.locals(p=Bytes, end=int, i=int)
-cpdef bint is_stateless_request(bytes data) except -1
+cpdef bint can_any_worker_handle_request(bytes data) except -1
 @cython.locals(p=Bytes, end=int, i=int, offset=int)
 cpdef long long find_call_id_offsets(bytes data) except -2
 @cython.locals(offset=int)

@@ -59,7 +59,7 @@ def classify_datagram(data: bytes) -> int:
     return DATAGRAM_KIND_KEEPALIVE if i == end else DATAGRAM_KIND_SIP
 
 
-def is_stateless_request(data: bytes) -> bool:
+def can_any_worker_handle_request(data: bytes) -> bool:
     """Return True if a datagram looks like a request that any worker may handle, whatever its
     Call-ID.
 

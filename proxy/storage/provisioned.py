@@ -113,7 +113,7 @@ def next_record_version(now_ms: int, node: int, previous_version: int) -> int:
     )
 
 
-class ProvisionedRecordIndex:
+class ProvisioningChecksumIndex:
     """Index of the provisioned records, such as subscribers, that the nodes replicate.
 
     It stores each record's version and checksums. Records are grouped into buckets, whose checksums
@@ -146,7 +146,7 @@ class ProvisionedRecordIndex:
             self.bucket_checksums[record_id >> _RECORD_ID_TO_BUCKET_SHIFT] ^= mixed
 
     @property
-    def root_hash(self) -> int:
+    def overall_checksum(self) -> int:
         """A hash over the checksums of all provisioned records, equal on nodes that hold the same
         data.
         """
@@ -205,6 +205,6 @@ def record_bucket_index(record_id: int) -> int:
     return record_id >> _RECORD_ID_TO_BUCKET_SHIFT
 
 
-def bucket_id_range(bucket: int) -> tuple[int, int]:
+def record_id_range_of_bucket(bucket: int) -> tuple[int, int]:
     """Return the lowest and the highest provisioned record ID that belong to a checksum bucket."""
     return bucket << _RECORD_ID_TO_BUCKET_SHIFT, (bucket + 1 << _RECORD_ID_TO_BUCKET_SHIFT) - 1

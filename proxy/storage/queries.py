@@ -107,13 +107,13 @@ def decode_storage_query(data: bytes) -> StorageQuery:
     return StorageQuery(kind, sender, query_id, fields)
 
 
-def encode_result_part(part: QueryResultPart) -> bytes:
+def encode_query_result_chunk(part: QueryResultPart) -> bytes:
     """Serialize one part of a query result."""
     number, status, has_more, rows = part
     return _encode_rows(_RESULT_HEADER_STRUCT.pack(number, status, has_more), rows)
 
 
-def decode_result_part(data: bytes) -> QueryResultPart:
+def decode_query_result_chunk(data: bytes) -> QueryResultPart:
     """Parse one part of a query result. Raise ValueError if the message is truncated."""
     try:
         query_id, status, has_more = _RESULT_HEADER_STRUCT.unpack_from(data)

@@ -22,7 +22,7 @@ from proxy.shm.shared_byte_string import SharedByteString
 MAX_REJECTED_WRITES: Final = 3_000
 
 
-def aor_change_hash(aor: bytes, version: int) -> int:
+def hash_aor_and_version(aor: bytes, version: int) -> int:
     """Return a hash of an AoR and the version of its location record. It identifies one
     registration write in the list of writes that the database has rejected.
     """
@@ -47,7 +47,7 @@ class RejectedWritesCache:
 
         Return True if the storage process has ever published a rejected write.
         """
-        serial = self.shared_rejection_list.write_count
+        serial = self.shared_rejection_list.modification_count
         if serial != self._list_version_at_last_load:
             self._list_version_at_last_load = serial
             self.complete_from_ring_position, *change_hashes = array(
@@ -73,8 +73,8 @@ class RejectedWriteLog:
     def add(self, change_hashes: Iterable[int], position: int) -> None:
         """Tell the workers, through shared memory, which registration writes the database rejected.
 
-        `change_hashes` are the writes' hashes from `aor_change_hash`. All of the writes precede
-        `position` in the change ring.
+        `change_hashes` are the writes' hashes from `hash_aor_and_version`. All of the writes
+        precede `position` in the change ring.
         """
         new = list(change_hashes)
         if new:

@@ -55,7 +55,7 @@ class ProvisionedRecord(NamedTuple):
     rows: list[Row]
 
 
-class RowSyncResponse(NamedTuple):
+class DatabaseSyncResponse(NamedTuple):
     """A node's response to a peer's request to synchronize provisioned database rows.
 
     Records are compared in groups (buckets). The response holds those of the buckets that differ.
@@ -73,14 +73,14 @@ def table_names_hash(tables: Sequence[str]) -> int:
     return int.from_bytes(digest, "little")
 
 
-def encode_all_rows_hash_announcement(tables_hash: int, root_hash: int) -> bytes:
+def encode_checksum_announcement(table_names_hash: int, data_checksum: int) -> bytes:
     """Serialize the message that tells peers the checksum over all of this node's provisioned rows.
 
     A peer whose own checksum differs then requests the differing rows.
     """
     return _MESSAGE_HEADER_STRUCT.pack(
-        ALL_ROWS_HASH_ANNOUNCEMENT, tables_hash
-    ) + _ALL_ROWS_HASH_STRUCT.pack(root_hash)
+        ALL_ROWS_HASH_ANNOUNCEMENT, table_names_hash
+    ) + _ALL_ROWS_HASH_STRUCT.pack(data_checksum)
 
 
 def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: array[int]) -> bytes:
@@ -97,7 +97,7 @@ def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: a
     )
 
 
-def encode_sync_response(tables_hash: int, response: RowSyncResponse) -> bytes:
+def encode_sync_response(tables_hash: int, response: DatabaseSyncResponse) -> bytes:
     """Serialize the response to a sync request. It carries this node's provisioned rows from the
     buckets whose checksums differ from the peer's.
     """
@@ -115,9 +115,9 @@ def _encode_json(value: object) -> bytes:
     return orjson.dumps(value, default=_json_default, option=orjson.OPT_PASSTHROUGH_DATETIME)
 
 
-def decode_row_sync_message(
+def decode_database_sync_message(
     data: bytes,
-) -> tuple[int, int, int | tuple[int, array[int]] | RowSyncResponse]:
+) -> tuple[int, int, int | tuple[int, array[int]] | DatabaseSyncResponse]:
     """Parse a provisioning replication message; raise ValueError if it is malformed.
 
     Return the message type, the hash of the names of the sender's replicated tables, and the
@@ -151,7 +151,7 @@ def decode_row_sync_message(
     raise ValueError(f"unknown table replication message type {kind}")
 
 
-def _parse_sync_response(document: dict[str, Any]) -> RowSyncResponse:
+def _parse_sync_response(document: dict[str, Any]) -> DatabaseSyncResponse:
     columns = {
         str(table): [str(name) for name in names] for table, names in document["columns"].items()
     }
@@ -170,7 +170,7 @@ def _parse_sync_response(document: dict[str, Any]) -> RowSyncResponse:
         records.append(
             ProvisionedRecord(table, [str(item) for item in key], version, checksum, rows)
         )
-    return RowSyncResponse(columns, records, int(document["next"]))
+    return DatabaseSyncResponse(columns, records, int(document["next"]))
 
 
 def _json_default(value: Any) -> str:

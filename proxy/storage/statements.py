@@ -48,32 +48,34 @@ class VersionColumn(NamedTuple):
     marker_prefix: str | bytes
 
     @property
-    def marker_prefix_length(self) -> int:
+    def version_prefix_length(self) -> int:
         """The length of the prefix that marks a column value as a sipherd row version."""
         return len(self.marker_prefix)
 
-    def sql_literal(self, text: str, dialect: str, with_marker_prefix: bool = False) -> str:
+    def version_as_sql_literal(
+        self, text: str, dialect: str, with_version_prefix: bool = False
+    ) -> str:
         """Return an SQL literal for the hex digits of a row version.
 
-        If `with_marker_prefix` is True, the literal starts with the prefix that marks a column
+        If `with_version_prefix` is True, the literal starts with the prefix that marks a column
         value as a sipherd version.
         """
         if isinstance(self.marker_prefix, bytes):
-            digits = ((self.marker_prefix if with_marker_prefix else b"") + text.encode()).hex()
+            digits = ((self.marker_prefix if with_version_prefix else b"") + text.encode()).hex()
             return f"'\\x{digits}'::bytea" if dialect == POSTGRESQL else f"X'{digits}'"
-        return f"'{self.marker_prefix if with_marker_prefix else ''}{text}'"
+        return f"'{self.marker_prefix if with_version_prefix else ''}{text}'"
 
-    def invalid_version_sql(self, dialect: str, row: str = "") -> str:
+    def sql_condition_for_invalid_version(self, dialect: str, row: str = "") -> str:
         """Return an SQL condition that is true if a row's version column holds no valid version."""
-        version = self.version_sql(dialect, row)
-        return f"{version} > {self.sql_literal(MAX_ROW_VERSION_AS_HEX, dialect)}"
+        version = self.sql_to_extract_version(dialect, row)
+        return f"{version} > {self.version_as_sql_literal(MAX_ROW_VERSION_AS_HEX, dialect)}"
 
-    def version_sql(self, dialect: str, row: str = "") -> str:
+    def sql_to_extract_version(self, dialect: str, row: str = "") -> str:
         """Return an SQL expression that extracts the hex digits of a row's version from its column.
 
         The result compares by character code rather than by locale.
         """
-        version_text = f"substr({row}{self.column_name}, {self.marker_prefix_length + 1}, 16)"
+        version_text = f"substr({row}{self.column_name}, {self.version_prefix_length + 1}, 16)"
         if dialect == POSTGRESQL and isinstance(self.marker_prefix, str):
             return f'{version_text} COLLATE "C"'
         return version_text
@@ -95,7 +97,7 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
     table = version_column.table
     column = version_column.column_name
-    prefix_length = version_column.marker_prefix_length
+    prefix_length = version_column.version_prefix_length
     (key,) = table.primary_key.columns
     names = [item.name for item in table.columns if item is not key]
     if dialect in UPSERT_BUILDER_BY_DIALECT:
@@ -104,10 +106,10 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
         differs = "IS DISTINCT FROM" if dialect == POSTGRESQL else "IS NOT"
         newer = text(
             f"substr({old}{column}, 1, {prefix_length}) {differs} "
-            f"{version_column.sql_literal('', dialect, True)} OR "
-            f"{version_column.version_sql(dialect, old)} <= "
-            f"{version_column.version_sql(dialect, 'excluded.')} OR "
-            f"{version_column.invalid_version_sql(dialect, old)}".replace(":", "\\:")
+            f"{version_column.version_as_sql_literal('', dialect, True)} OR "
+            f"{version_column.sql_to_extract_version(dialect, old)} <= "
+            f"{version_column.sql_to_extract_version(dialect, 'excluded.')} OR "
+            f"{version_column.sql_condition_for_invalid_version(dialect, old)}".replace(":", "\\:")
         )
         return insert.on_conflict_do_update(
             index_elements=[key], set_={name: new[name] for name in names}, where=newer
@@ -121,14 +123,14 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     is_newer = (
         f"LEFT({old}.{column},{end})>CAST(LEFT(VALUES({column}),{end}) AS BINARY) AND "
         f"LEFT({old}.{column},{end})<=CAST("
-        f"{version_column.sql_literal(MAX_ROW_VERSION_AS_HEX, dialect, True)} AS BINARY)"
+        f"{version_column.version_as_sql_literal(MAX_ROW_VERSION_AS_HEX, dialect, True)} AS BINARY)"
     ).replace(":", "\\:")
     return insert_mysql.on_duplicate_key_update(
         [(name, text(f"IF({is_newer},{old}.`{name}`,VALUES(`{name}`))")) for name in names]
     )
 
 
-def update_refreshed_contact(dialect: str) -> TextClause:
+def build_update_for_contact_refresh(dialect: str) -> TextClause:
     """Build the statement that updates a `location` row for a registration refresh.
 
     It changes only the expiry, CSeq, modification time and version. The bound parameter `known` is
@@ -140,7 +142,7 @@ def update_refreshed_contact(dialect: str) -> TextClause:
     updated row. A missing row is inserted incomplete and counts as one; the transaction must then
     not be committed. The other dialects count each updated row as one.
     """
-    end = LOCATION_VERSION_COLUMN.marker_prefix_length + 16
+    end = LOCATION_VERSION_COLUMN.version_prefix_length + 16
     if dialect in UPSERT_BUILDER_BY_DIALECT:
         return text(
             "UPDATE location SET expires = :expires, cseq = :cseq, last_modified = :modified, "
@@ -173,10 +175,10 @@ def delete_row_unless_newer(version_column: VersionColumn, dialect: str) -> Dele
     own_prefix: BindParameter[Any] = bindparam("ours", version_column.marker_prefix)
     condition = (
         f"({version_column.column_name} IS NULL "
-        f"OR substr({version_column.column_name}, 1, {version_column.marker_prefix_length}) "
+        f"OR substr({version_column.column_name}, 1, {version_column.version_prefix_length}) "
         "<> :ours "
-        f"OR {version_column.version_sql(dialect)} <= :known "
-        f"OR {version_column.invalid_version_sql(dialect)})"
+        f"OR {version_column.sql_to_extract_version(dialect)} <= :known "
+        f"OR {version_column.sql_condition_for_invalid_version(dialect)})"
     )
     key_matches = key == bindparam("identity")
     return delete(version_column.table).where(
@@ -277,7 +279,7 @@ def delete_old_tombstones() -> Delete:
     )
 
 
-def upsert_provisioned_row_version(dialect: str) -> Insert | TextClause:
+def build_upsert_for_row_version(dialect: str) -> Insert | TextClause:
     """Build an upsert for the replication version and checksums of one provisioned record, such as
     a subscriber or a gateway.
     """

@@ -7,7 +7,7 @@ import orjson
 JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS = "removals_written"
 
 
-def deletions_written_up_to_version(storage_status: bytes, table_id: int) -> int:
+def persisted_deletions_watermark(storage_status: bytes, table_id: int) -> int:
     """Return how far the deletions from a shared table have been written to the databases. The
     result is a record version: all deletions with a lower version are written.
 

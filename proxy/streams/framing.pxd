@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.sip.grammar cimport Bytes, slice_bytes
-from proxy.streams.header_scan cimport cache_last_scan, message_size
+from proxy.streams.header_scan cimport cache_header_scan_result, message_size
 
 cdef int MAX_MESSAGE_BYTES, _STUN_HEADER_BYTES, _CONTENT_LENGTH_MISSING, _CONTENT_LENGTH_INVALID
 cdef int _CONTENT_LENGTH_TOO_LARGE

@@ -16,7 +16,7 @@ from proxy.streams.header_scan import (
     CONTENT_LENGTH_INVALID,
     CONTENT_LENGTH_MISSING,
     CONTENT_LENGTH_TOO_LARGE,
-    cache_last_scan,
+    cache_header_scan_result,
     message_size,
 )
 
@@ -60,7 +60,7 @@ class SipStreamFramer:
             return None
         self.keepalive_crlf_count = 0
         message = data if size == end else slice_bytes(data, offset, offset + size)
-        cache_last_scan(message, offset)
+        cache_header_scan_result(message, offset)
         return message
 
     def feed(self, data: bytes) -> list[bytes]:

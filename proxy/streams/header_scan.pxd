@@ -45,9 +45,9 @@ cdef class HeaderScanner:
 cdef HeaderScanner _cached_header_scan
 
 cpdef int message_size(bytes data, int start, int end) except? -1
-cpdef cache_last_scan(bytes message, int start)
+cpdef cache_header_scan_result(bytes message, int start)
 cpdef HeaderScanner scan_headers(bytes message)
-cpdef HeaderScanner scan_branch_and_method(bytes message, bint with_method)
+cpdef HeaderScanner scan_transaction_key(bytes message, bint read_cseq_method)
 @cython.locals(p=Bytes, end=int, offset=int, i=int, first_letter=int)
 cpdef bytes ensure_content_length(bytes message)
 @cython.locals(p=Bytes)

@@ -194,7 +194,7 @@ def message_size(data: bytes, start: int, end: int) -> int:
     return _cached_header_scan.scan_message(data, start, end)
 
 
-def cache_last_scan(message: bytes, start: int) -> None:
+def cache_header_scan_result(message: bytes, start: int) -> None:
     """Remember that the latest header scan belongs to `message`, to avoid scanning it again.
 
     Call this after `message_size` has scanned a buffer and `message` has been cut out of it.
@@ -215,14 +215,14 @@ def scan_headers(message: bytes) -> HeaderScanner:
     return _cached_header_scan
 
 
-def scan_branch_and_method(message: bytes, with_method: bool) -> HeaderScanner:
+def scan_transaction_key(message: bytes, read_cseq_method: bool) -> HeaderScanner:
     """Find only the top Via branch and the method of a message, for transaction matching.
 
-    The method of a response is in its CSeq header and is read only if `with_method` is True. The
-    returned object is reused, so it is valid only until the next scan.
+    The method of a response is in its CSeq header and is read only if `read_cseq_method` is True.
+    The returned object is reused, so it is valid only until the next scan.
     """
     _cached_header_scan.data = b""
-    _cached_header_scan.scan_transaction_id(message, with_method)
+    _cached_header_scan.scan_transaction_id(message, read_cseq_method)
     return _cached_header_scan
 
 

@@ -11,7 +11,7 @@ cdef unsigned long long _BUCKET_INDEX_MASK, _HASH_MULTIPLIER, _MASK64, _BRANCH_H
 
 @cython.final
 cdef class RequestAwaitingWorker(TimerOwner):
-    cdef RetransmitterToWorkers retransmitter
+    cdef StreamRequestRetryQueue retransmitter
     cdef object connection
     cdef bytes data
     cdef int via_branch_offset
@@ -21,13 +21,13 @@ cdef class RequestAwaitingWorker(TimerOwner):
     cdef RequestAwaitingWorker next_in_bucket
     cdef double retransmit_interval_s
     cdef double total_wait_s
-    cdef init_request(self, RetransmitterToWorkers retransmitter, object connection,
+    cdef init_request(self, StreamRequestRetryQueue retransmitter, object connection,
         HeaderScanner header_scan, bytes data,
                unsigned long long branch_hash)
 
 
 @cython.final
-cdef class RetransmitterToWorkers:
+cdef class StreamRequestRetryQueue:
     cdef readonly Timers timers
     cdef readonly double first_retransmit_interval_s
     cdef TimerQueue first_retransmit_timer_queue
@@ -49,7 +49,7 @@ cdef class RetransmitterToWorkers:
     )
     @cython.locals(bucket_index=Py_ssize_t, previous=RequestAwaitingWorker)
     cdef stop_tracking_request(self, RequestAwaitingWorker request)
-    cdef retransmit(self, RequestAwaitingWorker request, double now)
+    cdef resend_to_worker(self, RequestAwaitingWorker request, double now)
     @cython.locals(request=RequestAwaitingWorker)
     cpdef bint has_pending_request(self, object connection) except *
     @cython.locals(requests=list, request=RequestAwaitingWorker, next_request=RequestAwaitingWorker)

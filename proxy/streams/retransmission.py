@@ -45,7 +45,7 @@ class RequestAwaitingWorker(TimerOwner):
 
     def init_request(
         self,
-        retransmitter: RetransmitterToWorkers,
+        retransmitter: StreamRequestRetryQueue,
         connection: Any,
         header_scan: HeaderScanner,
         data: bytes,
@@ -66,10 +66,10 @@ class RequestAwaitingWorker(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the request when its timer fires, unless it has had a response."""
-        self.retransmitter.retransmit(self, now)
+        self.retransmitter.resend_to_worker(self, now)
 
 
-class RetransmitterToWorkers:
+class StreamRequestRetryQueue:
     """Retransmitter that repeats TCP, TLS and WebSocket requests until a worker responds.
 
     Phones do not retransmit over these transports, so a request would otherwise be lost if its
@@ -178,7 +178,7 @@ class RetransmitterToWorkers:
         request.data = b""
         request.connection = request.next_in_bucket = None
 
-    def retransmit(self, request: RequestAwaitingWorker, now: float) -> None:
+    def resend_to_worker(self, request: RequestAwaitingWorker, now: float) -> None:
         """Pass a request to a worker again when its retransmission timer fires.
 
         If the request has had a response, has timed out or has lost its connection, its object is

@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import Final, NamedTuple
 
 from proxy.dialog.decoded import Leg
-from proxy.dialog.local_requests import MAX_FORWARDS, DialogRouting, routing_to_party
+from proxy.dialog.local_requests import MAX_FORWARDS, InDialogDestination, in_dialog_destination_of
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.subscriptions.subscriptions import (
@@ -51,21 +51,21 @@ class Notification(NamedTuple):
         aor, watcher, number, remaining_s, body = [value for _, value in decode_pairs(data)]
         return cls(aor, decode_bindings(watcher)[0], int(number), int(remaining_s), body)
 
-    def routing_to_watcher(self, real_address: bytes) -> DialogRouting:
+    def destination_of_watcher(self, nat_address: bytes) -> InDialogDestination:
         """Return the Request-URI, Route, next hop and socket for sending this NOTIFY.
 
-        `real_address` is the watcher's public address if it is behind NAT.
+        `nat_address` is the watcher's public address if it is behind NAT.
         """
         watcher = self.watcher
         party = Leg(contact=watcher.contact, route_set=watcher.path, socket=watcher.socket)
-        party.real_address = real_address
-        return routing_to_party(party)
+        party.nat_address = nat_address
+        return in_dialog_destination_of(party)
 
     def build_request(
-        self, routing: DialogRouting, method: str, via: bytes, local_address: bytes
+        self, routing: InDialogDestination, method: str, via: bytes, local_address: bytes
     ) -> bytes:
         """Build the NOTIFY request as a datagram."""
-        watcher, fields = self.watcher, defaultdict(bytes, self.watcher.extension_fields)
+        watcher, fields = self.watcher, defaultdict(bytes, self.watcher.optional_fields)
         state = (
             b"active;expires=%d" % self.expires_s
             if self.expires_s

@@ -23,7 +23,7 @@ from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.lookup import Target
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notify_bodies import (
-    dialog_element,
+    build_dialog_info_element,
     dialog_info_document,
     presence_document,
     presence_state,
@@ -101,7 +101,7 @@ class Notifier:
         is_responsible: Callable[[Binding], bool],
         send: Callable[[Notification], bool],
         probe_call: Callable[[bytes], bool],
-        cutoffs: Callable[[int], BindingExpiryCutoffs],
+        expiry_cutoffs: Callable[[int], BindingExpiryCutoffs],
         shows_callers: bool = False,
         is_connected: Callable[[Target], bool] = lambda phone: True,
     ) -> None:
@@ -110,7 +110,7 @@ class Notifier:
         self._is_node_responsible_for_watcher = is_responsible
         self._send_notification = send
         self._probe_call_liveness = probe_call
-        self._get_subscription_expiry_cutoffs = cutoffs
+        self._get_subscription_expiry_cutoffs = expiry_cutoffs
         self._shows_caller_identity = shows_callers
         self._is_phone_connected = is_connected
         # For users with presence watchers and a phone on a connection: the contacts, and whether
@@ -125,7 +125,7 @@ class Notifier:
         self._next_check_time_by_aor: dict[bytes, float] = {}
         self._possibly_ended_call_keys: list[bytes] = []  # calls that may have ended
 
-    def on_watched_user_found_by_scan(self, aor: bytes, now: float, wall_s: int) -> None:
+    def schedule_update_for_watched_user(self, aor: bytes, now: float, wall_s: int) -> None:
         """Schedule a BLF update for a watched user that a full scan of the subscriptions has found.
 
         The update is due at once if the user has a recent subscription or is already known to this
@@ -177,10 +177,10 @@ class Notifier:
             if watcher and count >= bounds.MAX_WATCHED_USERS
         ]
 
-    def resend_recent_notifies(self, now: float, include_older: bool) -> None:
+    def resend_possibly_lost_notifies(self, now: float, to_all_watchers: bool) -> None:
         """Resend recent NOTIFYs, because they may have been lost.
 
-        If `include_older` is True, all other watchers also get their state again at their next
+        If `to_all_watchers` is True, all other watchers also get their state again at their next
         regular check.
         """
         for aor, user in self._watched_users.items():
@@ -190,11 +190,11 @@ class Notifier:
             )
             if is_recent:
                 self._schedule_check(aor, now)
-            if is_recent or include_older:
+            if is_recent or to_all_watchers:
                 for name, notified in user.notified_states.items():
                     user.notified_states[name] = notified._replace(state=None)
 
-    def probe_watched_calls(self) -> None:
+    def schedule_liveness_check_of_calls(self) -> None:
         """Schedule a check of whether each call of a BLF-watched user is still in progress.
 
         The end of a call may have been missed, which would leave its BLF state busy.
@@ -213,8 +213,8 @@ class Notifier:
         """Send the BLF and presence NOTIFYs that are due, and run two periodic checks.
 
         First, workers are asked to probe the calls whose end may have been missed (see
-        `probe_watched_calls`). Second, a user's presence is updated if the user's phones have lost
-        or regained their connection.
+        `schedule_liveness_check_of_calls`). Second, a user's presence is updated if the user's
+        phones have lost or regained their connection.
         """
         for _ in range(min(MAX_CALL_LIVENESS_CHECKS_PER_TICK, len(self._possibly_ended_call_keys))):
             if not self._probe_call_liveness(self._possibly_ended_call_keys[-1]):
@@ -290,7 +290,7 @@ class Notifier:
         old, new = self._watched_users.pop(aor, None) or WatchedUser(), WatchedUser()
         new.registered_contact_ids = phones
         new.watchers = [
-            binding.extension_fields.get(WATCHER_AOR_FIELD)
+            binding.optional_fields.get(WATCHER_AOR_FIELD)
             for binding in watchers
             if binding.is_live(wall_s)
         ]
@@ -329,7 +329,9 @@ class Notifier:
         if with_presence and any(b";flow=" in phone.received for phone in phones_by_id.values()):
             self._connected_phones_by_aor[aor] = [*phones_by_id.values()], bool(phones)
         return {
-            DIALOG_PACKAGE: dialog_element(first_call, b"sip:" + aor, self._shows_caller_identity),
+            DIALOG_PACKAGE: build_dialog_info_element(
+                first_call, b"sip:" + aor, self._shows_caller_identity
+            ),
             PRESENCE_PACKAGE: presence_state(phones, calls) if with_presence else "",
         }
 
@@ -341,7 +343,7 @@ class Notifier:
         if not self._is_node_responsible_for_watcher(watcher):
             return True
         cseq = max(wall_ms // 100 - 10 * watcher.allowed_methods_mask, 0) + 1
-        watched_uri = watcher.extension_fields.get(WATCHED_URI_FIELD, b"")
+        watched_uri = watcher.optional_fields.get(WATCHED_URI_FIELD, b"")
         if subscription_event_package(watcher) == PRESENCE_PACKAGE:
             body = presence_document(watched_uri, state_xml)
         else:

@@ -39,7 +39,7 @@ def dialog_info_document(watched_uri: bytes, version: int, dialog: str) -> bytes
     return _DIALOG_INFO_TEMPLATE.format(version, _xml_attribute(watched_uri), dialog).encode()
 
 
-def dialog_element(
+def build_dialog_info_element(
     call_role: UserRoleInCall | None, user: bytes, shows_callers: bool = False
 ) -> str:
     """Return the `<dialog>` element for a user's call, or a terminated one if there is no call.
@@ -80,11 +80,11 @@ def presence_document(watched_uri: bytes, state: str) -> bytes:
     return _PIDF_TEMPLATE.format(_xml_attribute(watched_uri), state).encode()
 
 
-def presence_state(phones: list[Target], calls: list[UserRoleInCall]) -> str:
+def presence_state(bindings: list[Target], calls: list[UserRoleInCall]) -> str:
     """Return the PIDF content that describes a user's presence.
 
     It is "on the phone" if any of `calls` is not merely ringing at the user. Otherwise it is "open"
-    if one of `phones` is reachable, and "closed" if none is.
+    if one of `bindings` is reachable, and "closed" if none is.
     """
     if any(not role.is_ringing for role in calls):
         return (
@@ -92,7 +92,7 @@ def presence_state(phones: list[Target], calls: list[UserRoleInCall]) -> str:
             + _ON_THE_PHONE_ACTIVITY
         )
     # a negative q means that it fails its NAT pings
-    is_registered = any(phone.q >= 0 for phone in phones)
+    is_registered = any(phone.q >= 0 for phone in bindings)
     return _PIDF_TUPLE_TEMPLATE.format("open" if is_registered else "closed", "")
 
 

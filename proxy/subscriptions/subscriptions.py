@@ -27,7 +27,7 @@ from proxy.registrar.record import binding_count, count_live_bindings
 from proxy.shm.table import SharedHashTable
 from proxy.versions.hlc import HybridClock
 
-# Extension fields.
+# Optional fields.
 EVENT_FIELD: Final = b"event"  # the Event header as received, including any `id` parameter
 LOCAL_TAG_FIELD: Final = b"tag"  # our To tag
 WATCHED_URI_FIELD: Final = b"watched"  # the URI in To
@@ -51,7 +51,7 @@ def subscription_id(call_id: bytes, tag: bytes) -> bytes:
 
 def subscription_event_package(watcher: Binding) -> bytes:
     """Return a subscription's event package: `DIALOG_PACKAGE` or `PRESENCE_PACKAGE`."""
-    event = watcher.extension_fields.get(EVENT_FIELD, DIALOG_PACKAGE)
+    event = watcher.optional_fields.get(EVENT_FIELD, DIALOG_PACKAGE)
     return (
         PRESENCE_PACKAGE
         if event != DIALOG_PACKAGE and parse_event_package(event) == PRESENCE_PACKAGE
@@ -165,13 +165,13 @@ class Subscriptions:
             record_slot = self._find_record(aor, watcher, now_ms // 1_000)
             if record_slot is None:
                 return False
-            key, payload, commit_stamp = record_slot
+            key, payload, cas_token = record_slot
             stored = decode_watchers(payload)
             bindings = [old for old in stored if old.instance != watcher.instance]
             watcher.replication_version = self.version_clock.next_version(
                 now_ms, max([binding.replication_version for binding in stored], default=0)
             )
-            if commit_bindings(self.table, key, commit_stamp, [*bindings, watcher]):
+            if commit_bindings(self.table, key, cas_token, [*bindings, watcher]):
                 return True
         raise LockTimeout(f"the watchers of {aor!r} are changing too fast")
 
@@ -181,15 +181,15 @@ class Subscriptions:
         """Find the table record in which to store the subscription `watcher` to the user `aor`.
 
         A user's subscriptions can span several records. The record that already holds this
-        subscription is chosen, or else the first one with room. Return its key, content and commit
-        stamp, or None if the user has too many watchers.
+        subscription is chosen, or else the first one with room. Return its key, content and CAS
+        token, or None if the user has too many watchers.
         """
         record_slot, watcher_count = None, 0
         size = MAX_SUBSCRIPTION_RECORD_BYTES - len(encode_bindings([watcher]))
         for key in subscription_keys(aor):
-            payload, commit_stamp = self.table.read_with_commit_stamp(key)
+            payload, cas_token = self.table.read_with_cas_token(key)
             if _has_subscription(payload, watcher.instance):
-                return key, payload, commit_stamp
+                return key, payload, cas_token
             count = 0 if payload is None else max(binding_count(payload), 0)
             if payload is not None:
                 watcher_count += count_live_bindings(payload, count, now)
@@ -198,7 +198,7 @@ class Subscriptions:
                 and count < MAX_BLF_WATCHERS_PER_TABLE_RECORD
                 and len(payload or b"") <= size
             ):
-                record_slot = key, payload, commit_stamp
+                record_slot = key, payload, cas_token
         return record_slot if watcher_count < MAX_BLF_WATCHERS_PER_USER else None
 
     def terminate_silently(self, aor: bytes, subscription_id: bytes, now_ms: int) -> None:

@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from proxy.dialog import layout
-from proxy.dialog.bridge import is_party_present
+from proxy.dialog.bridge import is_party_still_in_call
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
-from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_string
+from proxy.dialog.record import is_record_well_formed, read_dialog_string, read_leg_field
 from proxy.dialog.states import DialogState
 from proxy.errors import BadMessage
 from proxy.registrar.domains import Domains
@@ -46,30 +46,32 @@ def normalize_contact(uri: bytes) -> bytes:
     return uri.partition(b":")[2].partition(b";")[0].removesuffix(b":5060").lower()
 
 
-def phone_match_key_for_binding(phone: Target) -> bytes:
+def device_id_of_binding(binding: Target) -> bytes:
     """Return the ID that is used to match a registered phone to its calls, for BLF.
 
     It consists of the normalized Contact URI and the host at which the phone is really reached.
     """
-    contact = normalize_contact(phone.uri)
+    contact = normalize_contact(binding.uri)
     return (
-        contact + b" " + extract_host(phone.received or _first_route_address(phone.path) or contact)
+        contact
+        + b" "
+        + extract_host(binding.received or _first_route_address(binding.path) or contact)
     )
 
 
-def phone_match_keys_for_call_party(
-    contact: bytes, real_address: bytes, routes: bytes, source_address: bytes
+def possible_device_ids_of_party(
+    contact: bytes, nat_address: bytes, routes: bytes, source_address: bytes
 ) -> set[bytes]:
     """Return the IDs of the registered phones that could be this party of a call, for BLF.
 
     Each ID is the normalized `contact` plus a host at which the phone may be reached. If the
-    party's public address behind NAT, `real_address`, is known, only its host is used. Otherwise
+    party's public address behind NAT, `nat_address`, is known, only its host is used. Otherwise
     there are up to two IDs. One uses the host of the first of the `routes`, or the Contact's host
     if there are no routes. The other uses the host of `source_address`.
     """
     normalized = normalize_contact(contact)
-    if real_address:
-        return {normalized + b" " + extract_host(real_address)}
+    if nat_address:
+        return {normalized + b" " + extract_host(nat_address)}
     return {
         normalized + b" " + extract_host(item)
         for item in (_first_route_address(routes) or normalized, source_address)
@@ -151,25 +153,27 @@ class UserCallIndex:
     def registered_phones(self, aor: bytes, now: int) -> dict[bytes, Target]:
         """Return a user's registered contacts by phone ID."""
         return {
-            phone_match_key_for_binding(phone): phone
+            device_id_of_binding(phone): phone
             for phone in lookup(self._location_table, aor, "", now)
         }
 
     def find_calls_of_user(
-        self, aor: bytes, phones_by_id: dict[bytes, Target]
+        self, aor: bytes, bindings_by_device_id: dict[bytes, Target]
     ) -> list[UserRoleInCall]:
         """Return the calls in which a user takes part, ringing ones first and then oldest first.
 
-        `phones_by_id` holds the user's registered contacts by phone ID.
+        `bindings_by_device_id` holds the user's registered contacts by phone ID.
         """
         keys = set().union(
-            *(self._call_keys_by_party.get(party, ()) for party in (aor, *phones_by_id))
+            *(self._call_keys_by_party.get(party, ()) for party in (aor, *bindings_by_device_id))
         )
         roles: list[UserRoleInCall] = []
         for key in keys:
             payload = self._dialog_table.read(key)
             if payload is not None and is_record_well_formed(payload):
-                roles += self._roles_in_call(decode_dialog_record(key, payload), aor, phones_by_id)
+                roles += self._roles_in_call(
+                    decode_dialog_record(key, payload), aor, bindings_by_device_id
+                )
         return sorted(
             roles,
             key=lambda call_role: (
@@ -182,16 +186,16 @@ class UserCallIndex:
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
         yield self._aor_for_uri(read_dialog_string(payload, layout.FROM_URI_INDEX))
         yield self._aor_for_uri(read_dialog_string(payload, layout.TO_URI_INDEX))
-        yield dict(decode_pairs(read_dialog_string(payload, layout.EXTENSION_FIELDS_INDEX))).get(
+        yield dict(decode_pairs(read_dialog_string(payload, layout.OPTIONAL_FIELDS_INDEX))).get(
             b"account", b""
         )
-        yield from phone_match_keys_for_call_party(
+        yield from possible_device_ids_of_party(
             *(read_dialog_string(payload, field) for field in _CALLER_ADDRESS_FIELDS)
         )
         for leg in range(payload[layout.LEG_COUNT_OFFSET]):
             leg_offset = layout.RECORD_HEADER_BYTES + leg * layout.LEG_HEADER_BYTES
-            yield from phone_match_keys_for_call_party(
-                *(read_leg_string(payload, leg_offset, field) for field in _CALLEE_ADDRESS_FIELDS)
+            yield from possible_device_ids_of_party(
+                *(read_leg_field(payload, leg_offset, field) for field in _CALLEE_ADDRESS_FIELDS)
             )
 
     def _aor_for_uri(self, uri: bytes) -> bytes:
@@ -212,40 +216,42 @@ class UserCallIndex:
         if call.state == DialogState.DELETED:
             return
         caller = call.caller
-        phones = phone_match_keys_for_call_party(
-            caller.contact, caller.real_address, caller.route_set, call.source
+        phones = possible_device_ids_of_party(
+            caller.contact, caller.nat_address, caller.route_set, call.source
         )
         is_users_leg = aor in (self._aor_for_uri(call.from_uri), call.caller_account)
-        if (is_users_leg or not phones.isdisjoint(phones_by_id)) and is_party_present(call, True):
+        if (is_users_leg or not phones.isdisjoint(phones_by_id)) and is_party_still_in_call(
+            call, True
+        ):
             yield UserRoleInCall(call, None)
-        if not is_party_present(call, False):
+        if not is_party_still_in_call(call, False):
             return
         is_callee = self._aor_for_uri(call.to_uri) == aor
         is_up = call.state >= DialogState.CONFIRMED_NA
         for leg in call.callees:
-            phones = phone_match_keys_for_call_party(
-                leg.contact, leg.real_address, leg.route_set, leg.destination
+            phones = possible_device_ids_of_party(
+                leg.contact, leg.nat_address, leg.route_set, leg.destination
             )
             is_users_leg = not phones.isdisjoint(phones_by_id) or (
-                is_callee and is_leg_to_registered_phone_of_user(leg, phones_by_id)
+                is_callee and is_leg_to_users_device(leg, phones_by_id)
             )
             is_ringing = leg.state == DialogState.EARLY and not is_up
             if is_users_leg and (leg.is_confirmed or is_ringing):
                 yield UserRoleInCall(call, leg)
 
 
-def is_leg_to_registered_phone_of_user(leg: Leg, phones_by_id: dict[bytes, Target]) -> bool:
+def is_leg_to_users_device(leg: Leg, bindings_by_device_id: dict[bytes, Target]) -> bool:
     """Return True if a leg goes to one of the user's phones rather than, say, voicemail.
 
-    `phones_by_id` holds the user's registered contacts. If there are none, a leg to any registered
-    phone counts, because the dialled number may belong to a group or the user's registration may
-    have been lost.
+    `bindings_by_device_id` holds the user's registered contacts. If there are none, a leg to any
+    registered phone counts, because the dialled number may belong to a group or the user's
+    registration may have been lost.
     """
-    if not phones_by_id:
+    if not bindings_by_device_id:
         return not leg.flags & layout.LEG_FLAG_CALLEE_IS_EXTERNAL
     destination = leg.destination.removesuffix(b":5060")
     return any(
         destination
         in (phone.received.removesuffix(b":5060"), normalize_contact(phone.uri).rpartition(b"@")[2])
-        for phone in phones_by_id.values()
+        for phone in bindings_by_device_id.values()
     )

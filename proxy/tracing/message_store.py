@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Self
 
 from proxy.errors import BadMessage, ShmError
 from proxy.shm.event_file import EventRingFile, split_text_fields
-from proxy.shm.event_ring import bucket_for_search_key, normalize_search_key
+from proxy.shm.event_ring import normalize_search_term, search_index_bucket
 from proxy.sip.message import Message, parse
 
 _MESSAGE_RECORD_HEADER_STRUCT: Final = Struct("<QBBHI")
@@ -53,7 +53,7 @@ class TracedMessageStore(EventRingFile):
 
     def store(self, message: TracedMessage) -> None:
         """Store a traced message, overwriting the oldest ones if the file is full."""
-        bucket = bucket_for_search_key(normalize_search_key(message.call_id))
+        bucket = search_index_bucket(normalize_search_term(message.call_id))
         self.ring_buffer.append(message.encode(), bucket, bucket, bucket, bucket)
 
     def messages_for_call(self, call_id: bytes, max_messages: int) -> list[TracedMessage]:
@@ -82,7 +82,7 @@ class TracedMessageStore(EventRingFile):
         return [*reversed(invites.values())]
 
     def _messages_in_hash_bucket(self, call_id: bytes) -> list[TracedMessage]:
-        bucket = bucket_for_search_key(normalize_search_key(call_id))
+        bucket = search_index_bucket(normalize_search_term(call_id))
         return [
             TracedMessage.decode(body)
             for _, body in islice(

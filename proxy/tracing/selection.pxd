@@ -34,7 +34,7 @@ cdef class TraceSelector:
     cdef readonly list filters
     cdef readonly dict trace_mask_by_call_id_hash
     @cython.locals(mask=int, cached_mask=int, message=Message, trace_filter=TraceFilter)
-    cpdef int matching_trace_mask(self, bytes data, bytes sockaddr) except -1
+    cpdef int bitmask_of_matching_traces(self, bytes data, bytes sockaddr) except -1
     cpdef _trace_rest_of_call(self, unsigned int call_id_hash, int trace_mask)
     @cython.locals(trace_filter=TraceFilter, bits=int, trace_mask=int)
     cpdef inherit_traced_calls(self, TraceSelector old_selector)

@@ -116,7 +116,7 @@ class TraceSelector:
             else:
                 self.mask_of_unfiltered_traces |= 1 << trace.number
 
-    def matching_trace_mask(self, data: bytes, sockaddr: bytes) -> int:
+    def bitmask_of_matching_traces(self, data: bytes, sockaddr: bytes) -> int:
         """Return a bit mask of the active SIP traces that capture the message `data`, with one bit
         per trace. `sockaddr` is the address that the message came from or goes to.
         """

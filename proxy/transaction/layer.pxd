@@ -35,7 +35,7 @@ cdef class TransactionUser(TimerOwner):
     cpdef on_response_received(self, Transaction client, Message response, double now)
     cpdef on_transaction_timeout(self, Transaction transaction, double now)
     cpdef on_transport_error(self, Transaction transaction, double now)
-    cpdef on_slow_response(self, Transaction client, double now)
+    cpdef on_response_overdue(self, Transaction client_transaction, double now)
     cpdef on_transaction_released(self, Transaction transaction)
 
 @cython.final
@@ -71,14 +71,14 @@ cdef class TransactionLayer:
     cdef public list outbox
     cdef readonly bint has_queued_failure_ack
     cdef public object on_response_to_local_request
-    # indexed by `TransactionStatisticIndex`, including the offsets added to it
+    # indexed by `TransactionCounterId`, including the offsets added to it
     cdef unsigned long long stats[13]
     @cython.locals(column=int)
     cpdef list get_stats(self)
     cpdef bint is_full(self) except *
     cpdef bint is_nearly_full(self) except *
     @cython.locals(slots=Py_ssize_t)
-    cdef reserve_capacity(self, Transaction transaction, Py_ssize_t size)
+    cdef account_for_message_size(self, Transaction transaction, Py_ssize_t size)
     cpdef prefetch_transaction_bucket(self, Message message)
     @cython.locals(method=str, server=Transaction)
     cpdef int match_received_message(self, Message message, double now) except -1
@@ -111,7 +111,7 @@ cdef class TransactionLayer:
     cdef _send_ack(self, Transaction client, Message response)
     @cython.locals(acks=list, later_invites=set, index=Py_ssize_t, datagram=bytes, address=Address,
                    client=Transaction)
-    cpdef list pop_failure_acks_to_send_last(self)
+    cpdef list pop_deferrable_non_2xx_acks(self)
     @cython.locals(user=TransactionUser)
     cdef _report_slow_response(self, Transaction client, double now)
     cdef _pass_to_transaction_user(self, Transaction transaction, Message message, double now)

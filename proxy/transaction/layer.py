@@ -27,11 +27,11 @@ from proxy.transaction.matching import (
 from proxy.transaction.states import (
     INITIAL_TRANSITIONS,
     TransactionAction,
+    TransactionCounterId,
     TransactionEvent,
     TransactionKind,
     TransactionMatchResult,
     TransactionState,
-    TransactionStatisticIndex,
     flatten_transition_table,
 )
 from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
@@ -99,12 +99,12 @@ _INITIAL_STATE_BY_TRANSACTION_TYPE = tuple(
 _INITIAL_ACTIONS_BY_TRANSACTION_TYPE = tuple(
     tuple(int(action) for action in INITIAL_TRANSITIONS[machine][1]) for machine in TransactionKind
 )
-_STAT_FINAL_RESPONSES_BY_CLASS = int(TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS)
-_STAT_FIRST_REQUEST_RETRANSMISSIONS = int(TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS)
-_STAT_LATER_REQUEST_RETRANSMISSIONS = int(TransactionStatisticIndex.LATER_REQUEST_RETRANSMISSIONS)
-_STAT_RESPONSE_RESENT = int(TransactionStatisticIndex.RESPONSE_RESENT)
-_STAT_CLIENT_TIMEOUTS = int(TransactionStatisticIndex.CLIENT_TIMEOUTS)
-_TRANSACTION_STAT_COUNT = 1 + max(TransactionStatisticIndex)
+_STAT_FINAL_RESPONSES_BY_CLASS = int(TransactionCounterId.FINAL_RESPONSES_BY_CLASS)
+_STAT_FIRST_REQUEST_RETRANSMISSIONS = int(TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS)
+_STAT_LATER_REQUEST_RETRANSMISSIONS = int(TransactionCounterId.LATER_REQUEST_RETRANSMISSIONS)
+_STAT_RESPONSE_RESENT = int(TransactionCounterId.RESPONSE_RESENT)
+_STAT_CLIENT_TIMEOUTS = int(TransactionCounterId.CLIENT_TIMEOUTS)
+_TRANSACTION_STAT_COUNT = 1 + max(TransactionCounterId)
 
 
 class TransactionUser(TimerOwner):
@@ -121,7 +121,7 @@ class TransactionUser(TimerOwner):
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
         """Handle a failure to send one of the transaction's messages."""
 
-    def on_slow_response(self, client: Transaction, now: float) -> None:
+    def on_response_overdue(self, client_transaction: Transaction, now: float) -> None:
         """Handle a request that has had no response for some time but has not timed out.
 
         For an INVITE, this is called when the request is retransmitted. For other methods, it is
@@ -167,7 +167,7 @@ class Transaction(TransactionEntry):
         self.datagram = b""
         self.capacity_slots_used = 0  # share of the layer's capacity
 
-    def set_address(self, address: Address) -> None:
+    def set_destination_address(self, address: Address) -> None:
         """Send the transaction's further messages to `address`."""
         self.address = address
 
@@ -211,7 +211,7 @@ class Transaction(TransactionEntry):
         ):
             return False
         self.datagram = datagram
-        self.layer.reserve_capacity(self, len(datagram))
+        self.layer.account_for_message_size(self, len(datagram))
         if 200 <= status < 700 and self.state < _STATE_COMPLETED:
             self.layer.stats[_STAT_FINAL_RESPONSES_BY_CLASS + status // 100] += 1
         return self.layer.run_transition(self, stimulus, None, now)
@@ -248,7 +248,7 @@ class TransactionLayer:
             self.stats = [0] * _TRANSACTION_STAT_COUNT
 
     def get_stats(self) -> list[int]:
-        """Return the cumulative transaction statistics, indexed by `TransactionStatisticIndex`."""
+        """Return the cumulative transaction statistics, indexed by `TransactionCounterId`."""
         return [self.stats[column] for column in range(_TRANSACTION_STAT_COUNT)]
 
     def is_full(self) -> bool:
@@ -261,7 +261,7 @@ class TransactionLayer:
         """
         return self.capacity_slots_used + 1 >= self.capacity
 
-    def reserve_capacity(self, transaction: Transaction, size: int) -> None:
+    def account_for_message_size(self, transaction: Transaction, size: int) -> None:
         """Count a stored message of `size` bytes against the transaction layer's capacity. Capacity
         is measured in slots: a transaction takes one, plus one for every
         `BYTES_PER_TRANSACTION_SLOT` bytes of its largest message.
@@ -310,7 +310,7 @@ class TransactionLayer:
         client = self.find_client_transaction(response.branch, response.cseq_method)
         if client is None:
             return STRAY_RESPONSE
-        self.reserve_capacity(client, len(response.data))
+        self.account_for_message_size(client, len(response.data))
         stimulus = RECEIVED_300_699
         if response.status < 200:
             stimulus = RECEIVED_1XX
@@ -356,7 +356,7 @@ class TransactionLayer:
         """Return a list of all server and client transactions."""
         return self.server_transactions.all_entries() + self.client_transactions.all_entries()
 
-    def call_id_hashes(self) -> set[int]:
+    def call_id_hashes_of_transactions(self) -> set[int]:
         """Return the Call-ID hashes of all transactions."""
         return {
             transaction.call_id_hash or datagram_call_id_hash(transaction.datagram)
@@ -377,7 +377,7 @@ class TransactionLayer:
         server = Transaction.__new__(Transaction)
         server.initialize(self, machine, user, address, listener, call)
         self.server_transactions.add(method, server_transaction_key(request), server)
-        self.reserve_capacity(server, len(request.data))
+        self.account_for_message_size(server, len(request.data))
         return server
 
     def send_request(
@@ -397,7 +397,7 @@ class TransactionLayer:
         client.initialize(self, machine, user, address, listener, call_id_hash)
         client.datagram = datagram
         self.client_transactions.add(method, branch, client)
-        self.reserve_capacity(client, len(datagram))
+        self.account_for_message_size(client, len(datagram))
         for action in _INITIAL_ACTIONS_BY_TRANSACTION_TYPE[machine]:
             self._perform_action(client, action, None, now)
         return client
@@ -419,7 +419,7 @@ class TransactionLayer:
         client.state = TransactionState.PROCEEDING
         client.datagram = invite.data
         self.client_transactions.add("INVITE", invite.branch, client)
-        self.reserve_capacity(client, len(invite.data))
+        self.account_for_message_size(client, len(invite.data))
         return client
 
     def send_stateless(self, datagram: bytes, address: Address, listener: int) -> None:
@@ -557,7 +557,7 @@ class TransactionLayer:
         self._queue_datagram(client)
         self.has_queued_failure_ack = True
 
-    def pop_failure_acks_to_send_last(self) -> list[QueuedOutgoingDatagram]:
+    def pop_deferrable_non_2xx_acks(self) -> list[QueuedOutgoingDatagram]:
         """Remove from `outbox` the ACKs for failure responses that can be sent after everything
         else, and return them.
 
@@ -584,7 +584,7 @@ class TransactionLayer:
         """Tell the transaction user that a response is slow in coming (RFC 4320 §4.1)."""
         user = client.transaction_user
         if user is not None:
-            user.on_slow_response(client, now)
+            user.on_response_overdue(client, now)
 
     def _pass_to_transaction_user(
         self, transaction: Transaction, message: Message | None, now: float

@@ -75,7 +75,7 @@ class TransactionMatchResult(IntEnum):
     RESPONSE_AFTER_FINAL = 4  # for a non-INVITE request that already has a final response
 
 
-class TransactionStatisticIndex(IntEnum):
+class TransactionCounterId(IntEnum):
     """The statistics of the transaction layer, as indexes into `TransactionLayer.get_stats`."""
 
     # + class (2 to 6) of the final response that a server transaction sent

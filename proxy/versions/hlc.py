@@ -7,7 +7,7 @@ or goes back.
 
 from __future__ import annotations
 
-from proxy.errors import RecordVersionsExhausted
+from proxy.errors import VersionClockOverflowError
 
 _LOGICAL_COUNTER_BITS = 16
 _MILLISECONDS_MASK = 0xFFFF_FFFF_FFFF
@@ -36,7 +36,7 @@ class HybridClock:
         if wall_version > last:
             self.last_version = wall_version
         elif last == _MAX_VERSION:
-            raise RecordVersionsExhausted("the hybrid clock has reached its last version")
+            raise VersionClockOverflowError("the hybrid clock has reached its last version")
         else:
             # A counter overflow carries into the milliseconds, so the version still increases.
             self.last_version = last + 1

@@ -6,16 +6,16 @@ cdef class RecordCodec:
     cdef public bint last_merge_mixed_local_and_peer
 
     cpdef bint is_valid_key(self, bytes key) except -1
-    cpdef bint is_valid_body(self, bytes body) except -1
-    cpdef unsigned long long highest_replication_version(self, bytes body) except? 0
-    cpdef int compute_hashes_for_sync_check(self, bytes body) except -1
-    cpdef tuple live_and_tombstone_fingerprints(self, bytes body)
-    cpdef unsigned long long hash_part_unchanged_by_refresh(self, bytes body) except? 0
-    cpdef bytes encode_delta(self, bytes body, unsigned long long static_hash)
-    cpdef bytes expand_delta(self, bytes body, bytes local)
+    cpdef bint is_valid_body(self, bytes encoded_record) except -1
+    cpdef unsigned long long highest_replication_version(self, bytes encoded_record) except? 0
+    cpdef int compute_anti_entropy_checksums(self, bytes encoded_record) except -1
+    cpdef tuple data_and_tombstone_checksums(self, bytes encoded_record)
+    cpdef unsigned long long hash_static_fields(self, bytes encoded_record) except? 0
+    cpdef bytes encode_delta(self, bytes encoded_record, unsigned long long static_fields_hash)
+    cpdef bytes expand_delta(self, bytes encoded_record, bytes local)
     cpdef bytes merge(self, bytes local, bytes remote)
     cpdef bytes copy_without_expired_entries(
-        self, bytes body, unsigned int local_node_id, unsigned long long now_s,
+        self, bytes encoded_record, unsigned int local_node_id, unsigned long long now_s,
         unsigned long long grace_s, unsigned long long tombstone_cutoff,
     )
 
@@ -24,4 +24,4 @@ cdef class RecordCodec:
     expanded=bytes, merged=bytes, local_node_id="unsigned int", now_s="unsigned long long",
     grace_s="unsigned long long", tombstone_cutoff="unsigned long long",
 )
-cpdef bytes merge_peer_record(RecordCodec codec, bytes local, bytes remote, object cutoffs)
+cpdef bytes merge_peer_record(RecordCodec codec, bytes local, bytes remote, object expiry_cutoffs)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from proxy.errors import RecordVersionForDeltaMissing
+from proxy.errors import MissingDeltaBaseError
 
 
 class RecordCodec:
     """Base class for the per-table record operations that replication needs."""
 
     def __init__(self) -> None:
-        self.live_data_fingerprint = 0  # set by `compute_hashes_for_sync_check`
+        self.live_data_fingerprint = 0  # set by `compute_anti_entropy_checksums`
         self.tombstone_fingerprint = 0
         # the last result of `merge_peer_record` has parts of both records
         self.last_merge_mixed_local_and_peer = False
@@ -18,17 +18,19 @@ class RecordCodec:
         """Return True if `key` is a valid record key. Called for every record from a peer."""
         return len(key) > 0
 
-    def is_valid_body(self, body: bytes) -> bool:
-        """Return True if `body` is a valid record. Called first for every record from a peer."""
-        raise NotImplementedError
-
-    def highest_replication_version(self, body: bytes) -> int:
-        """Return the highest replication version in the encoded record `body`. A record can have
-        several, for example one for each binding of an AoR.
+    def is_valid_body(self, encoded_record: bytes) -> bool:
+        """Return True if `encoded_record` is a valid record. Called first for every record from a
+        peer.
         """
         raise NotImplementedError
 
-    def compute_hashes_for_sync_check(self, body: bytes) -> int:
+    def highest_replication_version(self, encoded_record: bytes) -> int:
+        """Return the highest replication version in the encoded record `encoded_record`. A record
+        can have several, for example one for each binding of an AoR.
+        """
+        raise NotImplementedError
+
+    def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
         """Compute the two 64-bit hashes by which nodes compare their copies of a record.
 
         The hash of the record's live data is stored in `RecordCodec.live_data_fingerprint`, and
@@ -36,16 +38,16 @@ class RecordCodec:
         """
         raise NotImplementedError
 
-    def live_and_tombstone_fingerprints(self, body: bytes) -> tuple[int, int]:
+    def data_and_tombstone_checksums(self, encoded_record: bytes) -> tuple[int, int]:
         """Return the two hashes by which nodes compare their copies of a record.
 
         The first covers the record's live data and the second its tombstones (deletion markers).
         Each is 0 if the record has no such part.
         """
-        self.compute_hashes_for_sync_check(body)
+        self.compute_anti_entropy_checksums(encoded_record)
         return self.live_data_fingerprint, self.tombstone_fingerprint
 
-    def hash_part_unchanged_by_refresh(self, body: bytes) -> int:
+    def hash_static_fields(self, encoded_record: bytes) -> int:
         """Return a hash of a record's static part, the data that most changes leave untouched.
 
         Delta replication sends this hash in place of the static part. Return 0 if the record is
@@ -53,22 +55,22 @@ class RecordCodec:
         """
         return 0
 
-    def encode_delta(self, body: bytes, static_hash: int) -> bytes:
+    def encode_delta(self, encoded_record: bytes, static_fields_hash: int) -> bytes:
         """Return a shortened form of a changed record, to reduce replication traffic.
 
         It omits the record's static part, the data that most changes leave untouched, and carries
-        that part's hash `static_hash` instead. Only peers that already have the static part can use
-        it.
+        that part's hash `static_fields_hash` instead. Only peers that already have the static part
+        can use it.
         """
-        return body
+        return encoded_record
 
-    def expand_delta(self, body: bytes, local: bytes | None) -> bytes | None:
+    def expand_delta(self, encoded_record: bytes, local: bytes | None) -> bytes | None:
         """Rebuild a full record from a peer's delta record and the local record `local`.
 
         A delta record omits the static part, the data that most changes leave untouched. Return
         None if the local static part differs from the peer's. A full record is returned unchanged.
         """
-        return body
+        return encoded_record
 
     def merge(self, local: bytes, remote: bytes) -> bytes:
         """Merge a peer's record `remote` into the local record `local` and return the result.
@@ -78,7 +80,12 @@ class RecordCodec:
         raise NotImplementedError
 
     def copy_without_expired_entries(
-        self, body: bytes, local_node_id: int, now_s: int, grace_s: int, tombstone_cutoff: int
+        self,
+        encoded_record: bytes,
+        local_node_id: int,
+        now_s: int,
+        grace_s: int,
+        tombstone_cutoff: int,
     ) -> bytes | None:
         """Return a copy of a record without its expired entries, such as the expired bindings of an
         AoR. Return None if no entry is left.
@@ -91,26 +98,27 @@ class RecordCodec:
 
 
 def merge_peer_record(
-    codec: RecordCodec, local: bytes | None, remote: bytes, cutoffs: tuple[int, int, int, int]
+    codec: RecordCodec,
+    local: bytes | None,
+    remote: bytes,
+    expiry_cutoffs: tuple[int, int, int, int],
 ) -> bytes | None:
     """Merge the record `remote`, received from a peer, into the local record `local`. Return the
     record to store, or None if there is nothing to store.
 
     If there is no local record, the expired parts of the peer's record are dropped, according to
-    `cutoffs` (see `SharedClusterState.expiry_cutoffs`). If there is one, even expired data from the
-    peer replaces older local data.
+    `expiry_cutoffs` (see `SharedClusterState.expiry_cutoffs`). If there is one, even expired data
+    from the peer replaces older local data.
 
-    Raise `RecordVersionForDeltaMissing` if `remote` is a delta record and `local` lacks the data
+    Raise `MissingDeltaBaseError` if `remote` is a delta record and `local` lacks the data
     that the delta omits.
     """
     expanded = codec.expand_delta(remote, local)
     if expanded is None:
-        raise RecordVersionForDeltaMissing(
-            "a peer sent a partial update of a record that is missing here"
-        )
+        raise MissingDeltaBaseError("a peer sent a partial update of a record that is missing here")
     codec.last_merge_mixed_local_and_peer = False
     if local is None:
-        local_node_id, now_s, grace_s, tombstone_cutoff = cutoffs
+        local_node_id, now_s, grace_s, tombstone_cutoff = expiry_cutoffs
         return codec.copy_without_expired_entries(
             expanded, local_node_id, now_s, grace_s, tombstone_cutoff
         )

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
-from loadtests.machine.ports import free_port, release_port
+from loadtests.machine.ports import find_free_port, release_port
 from loadtests.nodes.servers import DOMAIN, wait_until
 
 SAMPLE_RATE = 8000
@@ -114,7 +114,7 @@ class Baresip:
             raise AssertionError("baresip is missing: apt-get install baresip (./test does it)")
         directory.mkdir()
         self.directory, self.user, self.tone = directory, user, tone
-        self.ctrl_port, self.sip_port, rtp = free_port(), free_port(2), free_port(22)  # SIP + TLS
+        self.ctrl_port, self.sip_port, rtp = map(find_free_port, (1, 2, 22))  # SIP + TLS
         self.reserved_ports = range(rtp, rtp + 22)
         rtp += rtp % 2  # RTP takes even ports
         self.rtp_ports = range(rtp, rtp + 20)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from loadtests.machine import processes
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import PROJECT_ROOT
 
 SCENARIOS = PROJECT_ROOT / "loadtests" / "sipp"
@@ -57,7 +57,7 @@ class Sipp:
     ) -> None:
         if not shutil.which("sipp"):
             raise AssertionError("sipp is missing: apt-get install sip-tester (./test does it)")
-        self.port = port or free_port()
+        self.port = port or find_free_port()
         self.address = f"[{local}]:{self.port}" if ":" in local else f"{local}:{self.port}"
         self.timeout = timeout
         self.stem = directory / f"{scenario}-{self.port}"
@@ -84,7 +84,7 @@ class Sipp:
             "-timeout_error",
             "-nostdin",
             "-cp",
-            str(free_port()),
+            str(find_free_port()),
             "-ci",
             "127.0.0.1",
             "-trace_stat",

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.phones.phone import Phone
 from tests.e2e.browser_runner import Browser, is_browser_available
 from tests.e2e.conftest import run_server
@@ -31,7 +31,7 @@ def sdp(setup: str, mid: str = "0") -> str:
 
 
 def test_browser_and_udp_phone_call_each_other(tmp_path):
-    port = free_port()
+    port = find_free_port()
     path, key = certificate(tmp_path, "sip.test")
     settings = f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n'
     for server in run_server(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Server
 from tests.e2e.conftest import run_server
 from tests.e2e.sipp_runner import Sipp
@@ -44,8 +44,8 @@ class Carriers:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.north = {name: free_port() for name in FAULTS}
-        self.south = free_port()
+        self.north = {name: find_free_port() for name in FAULTS}
+        self.south = find_free_port()
 
     def settings(self) -> str:
         """Return the gateway settings, with a DNS server that never responds."""
@@ -57,7 +57,7 @@ class Carriers:
             GATEWAY_SET_TEMPLATE.format(name=name, north=at, south=self.south)
             for name, at in addresses.items()
         ]
-        resolver = f'[resolver]\nnameservers = ["127.0.0.1:{free_port()}"]\n'
+        resolver = f'[resolver]\nnameservers = ["127.0.0.1:{find_free_port()}"]\n'
         return f'[routing]\nscript = "{script}"\n{resolver}' + "".join(sets)
 
 

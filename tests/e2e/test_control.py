@@ -45,7 +45,7 @@ def test_removed_contact_is_gone(sipherd, phone):
         sipherd.ctl("ul_show_contact", table_name="location", aor="dave@example.com")
     invite = alice.build_invite("dave")
     alice.send(invite)
-    alice.ack_failure(invite, alice.expect(404, "INVITE"))
+    alice.send_ack_for_failure(invite, alice.expect(404, "INVITE"))
 
 
 def test_added_contact_gets_calls(sipherd, phone):
@@ -70,7 +70,7 @@ def test_added_contact_gets_calls(sipherd, phone):
     received = erin.expect(method="INVITE")
     assert received.uri == contact
     erin.respond(received, 486, "Busy Here")
-    alice.ack_failure(invite, alice.expect(486, "INVITE"))
+    alice.send_ack_for_failure(invite, alice.expect(486, "INVITE"))
     erin.expect(method="ACK")
     assert (
         sipherd.ctl("ul_rm_contact", table_name="location", aor="erin@example.com", contact=contact)
@@ -104,5 +104,5 @@ def test_unknown_method_prints_error_without_traceback(sipherd):
 
 def test_table_is_clean_while_in_use(sipherd, phone):
     phone("heidi").register()
-    done = sipherd.run_table_check()
+    done = sipherd.check_shared_table_integrity()
     assert done.returncode == 0, done.stdout + done.stderr

@@ -83,7 +83,7 @@ def test_converted_default_script_works_on_kamailios_database(tmp_path):
         Scenario("", "INVITE", "sip:bob@127.0.0.1", wait_s=10),
         Scenario("", "REGISTER", "sip:127.0.0.1", password="wrong"),
     ]
-    plan = comparison.ServerComparisonPlan(("127.0.0.1", 5060), "127.0.0.1", [], scenarios)
+    plan = comparison.ComparisonTestSetup(("127.0.0.1", 5060), "127.0.0.1", [], scenarios)
     command = [sys.executable, "-m", "workers", "run", "-c", str(settings)]
     played = run_isolated(
         comparison._run_scenarios_on_server, command, tmp_path / "log", plan, timeout_s=120

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from workers.convert.conversion import convert_script
 from workers.policy_kit import PolicyKit
 
@@ -147,7 +147,7 @@ def message(at: int, port: int) -> bytes:
 
 @pytest.fixture(scope="module")
 def kamailio(tmp_path_factory) -> Iterator[tuple[Path, int, socket.socket]]:
-    directory, port = tmp_path_factory.mktemp("kamailio"), free_port()
+    directory, port = tmp_path_factory.mktemp("kamailio"), find_free_port()
     file = directory / "kamailio.cfg"
     file.write_text(script(port))
     words = f"-f {file} -DD -E -m 32 -M 4 -Y {directory} -P {directory}/pid -w {directory}".split()

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import PROJECT_ROOT, wait_for
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone, hang_up
@@ -67,7 +67,7 @@ class Prometheus:
     """A Prometheus server that scrapes the given targets."""
 
     def __init__(self, directory: Path, targets: list[str]) -> None:
-        self.address = f"127.0.0.1:{free_port()}"
+        self.address = f"127.0.0.1:{find_free_port()}"
         file = directory / "prometheus.yml"
         file.write_text(PROMETHEUS_CONFIG.replace("TARGETS", json.dumps(targets)[1:-1]))
         arguments = (f"--config.file={file}", f"--storage.tsdb.path={directory / 'series'}")
@@ -99,7 +99,7 @@ class MonitoredCluster:
         script = directory / "policy.py"
         script.write_text(POLICY)
         self.carrier = stack.enter_context(Phone("carrier", ("127.0.0.1", 9)))
-        targets = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+        targets = [f"127.0.0.1:{find_free_port()}" for _ in range(2)]
         settings = []
         for target in targets:
             database = f"sqlite:///{directory}/{len(settings)}.db"
@@ -124,7 +124,7 @@ class MonitoredCluster:
         packet = carrier.expect(method="INVITE")
         if reject_status:
             carrier.respond(packet, reject_status, "No")
-            caller.ack_failure(invite, caller.expect(reject_status, "INVITE"))
+            caller.send_ack_for_failure(invite, caller.expect(reject_status, "INVITE"))
             carrier.expect(method="ACK")
             return
         carrier.respond(packet, 200, "OK", body=SAMPLE_AUDIO_SDP)
@@ -132,7 +132,7 @@ class MonitoredCluster:
         carrier.expect(method="ACK")
         another = caller.build_invite("4930112")
         caller.send(another)
-        caller.ack_failure(another, caller.expect(486, "INVITE"))
+        caller.send_ack_for_failure(another, caller.expect(486, "INVITE"))
         hang_up(carrier, caller, carrier, (invite, packet, response))
 
 

@@ -64,7 +64,7 @@ def test_retransmitted_invite_is_absorbed(phone):
     bob.respond(received, 486, "Busy Here")
     final = alice.expect(486, "INVITE")
     bob.expect(method="ACK")
-    alice.ack_failure(invite, final)
+    alice.send_ack_for_failure(invite, final)
     bob.discard_received()
     alice.send(invite)  # late duplicate: the transaction still absorbs it
     bob.expect_nothing(0.3)
@@ -85,7 +85,7 @@ def test_invite_is_retransmitted_until_callee_responds(phone):
     alice.expect(200, "CANCEL")
     bob.respond(bob.expect(method="CANCEL"), 200, "OK")
     bob.respond(third, 487, "Request Terminated")
-    alice.ack_failure(invite, alice.expect(487, "INVITE"))
+    alice.send_ack_for_failure(invite, alice.expect(487, "INVITE"))
     bob.expect(method="ACK")
 
 
@@ -115,7 +115,7 @@ def test_cancel_before_ringing_waits_for_a_provisional(phone):
     assert cancel.branch == received.branch
     bob.respond(cancel, 200, "OK")
     bob.respond(received, 487, "Request Terminated")
-    alice.ack_failure(invite, alice.expect(487, "INVITE", skip=(100, 180)))
+    alice.send_ack_for_failure(invite, alice.expect(487, "INVITE", skip=(100, 180)))
 
 
 def test_parallel_fork_cancels_unanswered_branch(phone):
@@ -155,7 +155,7 @@ def test_unregister_removes_binding(phone):
     bob.register(0)
     invite = alice.build_invite("bob")
     alice.send(invite)
-    alice.ack_failure(invite, alice.expect(404, "INVITE"))
+    alice.send_ack_for_failure(invite, alice.expect(404, "INVITE"))
     bob.expect_nothing(0.2)
 
 

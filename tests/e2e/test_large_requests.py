@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import ReceivedSipMessage
@@ -20,7 +20,7 @@ LONG_HEADER = "Identity: " + "y" * LIMIT + "\r\n"
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
-    streams = {"tcp": [f"127.0.0.1:{free_port()}"]}
+    streams = {"tcp": [f"127.0.0.1:{find_free_port()}"]}
     settings = f"[streams]\nudp_bytes = {LIMIT}\n"
     directory = tmp_path_factory.mktemp("large")
     yield from run_server(directory, stream_listen_addresses=streams, settings=settings)
@@ -34,7 +34,7 @@ def first_bytes(listener: socket.socket) -> ReceivedSipMessage:
 
 
 def test_large_request_is_sent_over_tcp(server):
-    port = free_port()
+    port = find_free_port()
     with (
         socket.create_server(("127.0.0.1", port)) as carrier,
         Phone("large", (server.host, server.port)) as caller,

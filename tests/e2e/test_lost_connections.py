@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.phone import establish_call, hang_up
 from tests.e2e.conftest import run_server
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.ours
 def server(
     tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[tuple[Sipherd, int]]:
-    port = free_port()
+    port = find_free_port()
     settings = "[dialog]\nenabled = true\n" if request.param else ""
     directory = tmp_path_factory.mktemp("lost")
     for server in run_server(

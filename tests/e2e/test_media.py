@@ -24,7 +24,7 @@ from loadtests.machine.namespaces import (
     NamespacesNotPermitted,
     run_ip_command,
 )
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.rtpengine import HOST, SECOND_RELAY_HOST, Rtpengine
 from loadtests.nodes.servers import PROJECT_ROOT, Sipherd, wait_until
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, Phone, establish_call, hang_up
@@ -106,7 +106,7 @@ class HomeNetworks(NamespaceNetwork):
 @pytest.fixture
 def home_networks() -> Iterator[HomeNetworks]:
     try:
-        with HomeNetworks() as networks, networks.in_namespace(PHONES_NAMESPACE):
+        with HomeNetworks() as networks, networks.enter_namespace(PHONES_NAMESPACE):
             yield networks
     except NamespacesNotPermitted as error:
         pytest.skip(str(error))
@@ -135,7 +135,7 @@ def server(home_networks: HomeNetworks, relay: Rtpengine, tmp_path: Path) -> Ite
         ("add-user", "bob@example.com"),
     ):
         done = server.run_command(
-            "db", *arguments, "-c", str(server.config_path), text=PASSWORD, timeout=120
+            "db", *arguments, "-c", str(server.config_path), stdin_text=PASSWORD, timeout=120
         )
         assert done.returncode == 0, done.stderr
     with server:
@@ -147,7 +147,7 @@ def phones(home_networks: HomeNetworks, server: Sipherd, tmp_path: Path) -> Iter
     with ExitStack() as stack:
         softphones = []
         for node, user, tone in ((1, "alice", 440.0), (2, "bob", 700.0)):
-            with home_networks.in_namespace(node):
+            with home_networks.enter_namespace(node):
                 phone = Baresip(
                     tmp_path / user,
                     user,
@@ -186,11 +186,11 @@ def test_phones_behind_different_nats_have_two_way_audio(home_networks, phones, 
         holder.command("hold")
         assert wait_until(
             lambda: not any(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20
-        ), relay.log
+        ), relay.log_tail
         holder.command("resume")
         assert wait_until(
             lambda: all(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20
-        ), relay.log
+        ), relay.log_tail
     assert len(relay.active_call_ids()) == 1
     alice.command("hangup")
     bob.wait_event("CALL_CLOSED")
@@ -249,7 +249,7 @@ def test_rejected_reinvite_keeps_old_media_address(local_setup, rtp_endpoints, t
         )
         alice.send(again)
         bob.respond(bob.expect(method="INVITE"), 488, "Not Acceptable Here")
-        alice.ack_failure(again, alice.expect(488, "INVITE"))
+        alice.send_ack_for_failure(again, alice.expect(488, "INVITE"))
         bob.expect(method="ACK")
         assert has_two_way_audio(old, rtp)
 
@@ -555,7 +555,7 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[FailoverNode], Rtpengine]]:
     try:
         with (
             NamespaceNetwork() as network,
-            network.in_namespace(PHONES_NAMESPACE),
+            network.enter_namespace(PHONES_NAMESPACE),
             ExitStack() as stack,
         ):
             relay = stack.enter_context(Rtpengine(tmp_path, PHONES_IP))
@@ -636,7 +636,7 @@ def exchange_rtp(browser: Browser, rtp: RtpEndpoint) -> None:
 def test_browser_and_desk_phone_have_two_way_audio(rtp_endpoints, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
     path, key = certificate(tmp_path, "sip.test")
-    port, rtp = free_port(), rtp_endpoints[0]
+    port, rtp = find_free_port(), rtp_endpoints[0]
     with ExitStack() as stack:
         relay = stack.enter_context(Rtpengine(tmp_path))
         settings = (

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.push_service import FakePushService
@@ -28,7 +28,7 @@ def service() -> Iterator[FakePushService]:
 
 @pytest.fixture(scope="module")
 def port() -> int:
-    return free_port()
+    return find_free_port()
 
 
 @pytest.fixture(scope="module")

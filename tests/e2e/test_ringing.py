@@ -40,7 +40,7 @@ def wait_until_stored(server: Sipherd) -> None:
     """Wait until a ringing request has been stored for recovery, which takes a second."""
     arena = Arena.open_shared(str(server.runtime_dir / "waking.table"))
     with closing(arena):
-        table = LocationTable.from_arena(arena)
+        table = LocationTable.from_shared_memory(arena)
         wait_for(lambda: table.count)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from tests.e2e.conftest import run_server
 from tests.e2e.sipp_runner import Sipp
@@ -31,7 +31,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def ports() -> dict[str, int]:
-    return {"tcp": free_port(), "tls": free_port()}
+    return {"tcp": find_free_port(), "tls": find_free_port()}
 
 
 @pytest.fixture(scope="module")

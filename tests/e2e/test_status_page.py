@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone, establish_call
 from tests.e2e.conftest import run_server
@@ -34,7 +34,7 @@ http = "127.0.0.1:PORT"
 
 
 def test_status_page_finds_and_ends_a_call(tmp_path, request):
-    port = free_port()
+    port = find_free_port()
     settings = SETTINGS.replace("PORT", str(port))
     for server in run_server(tmp_path, settings=settings):
         address = (server.host, server.port)
@@ -47,7 +47,7 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
             callee.register()
             refused = caller.build_invite("4930333")
             caller.send(refused)
-            caller.ack_failure(refused, caller.expect(404))
+            caller.send_ack_for_failure(refused, caller.expect(404))
             establish_call(caller, callee)
             ask = partial(server.ctl, "history", about="4930111")
             wait_for(lambda ask=ask: "not reached" in str(ask()))

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import Phone, make_two_calls
 from loadtests.phones.wire import ReceivedSipMessage
@@ -27,7 +27,7 @@ KILL_COUNT = 10
 
 @pytest.fixture(scope="module")
 def ports() -> dict[str, int]:
-    return {transport: free_port() for transport in TRANSPORTS}
+    return {transport: find_free_port() for transport in TRANSPORTS}
 
 
 @pytest.fixture(scope="module")

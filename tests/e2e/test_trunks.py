@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.party import AutoReplyUserAgent, SharedStreamTransport, SharedUdpTransport
@@ -89,7 +89,7 @@ def server(
         f'[routing]\nscript = "{script}"\n[dialog]\nenabled = true\n'
         f'[tls]\ncertificate = "{path}"\nkey = "{key}"\nverify_servers = false\n'
     )
-    streams = {name: [f"127.0.0.1:{free_port()}"] for name in ("tcp", "tls")}
+    streams = {name: [f"127.0.0.1:{find_free_port()}"] for name in ("tcp", "tls")}
     yield from run_server(
         directory, stream_listen_addresses=streams, settings=settings + "".join(sets)
     )

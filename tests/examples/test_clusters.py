@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError
-from workers.cli.command_line import check
+from workers.cli.command_line import check_config_and_policy
 from workers.clusterer import keys
 from workers.settings.file import load_config
 
@@ -34,7 +34,7 @@ def test_every_cluster_layout_has_an_example():
 
 @pytest.mark.parametrize("name", NAMES)
 def test_cluster_examples_pass_check(directory, name):
-    check(directory / name)
+    check_config_and_policy(directory / name)
 
 
 @pytest.mark.parametrize("kind", PAIRS)
@@ -66,4 +66,4 @@ def test_sites_share_registrations_but_not_dialogs(directory):
 def test_missing_key_file_raises_config_error(directory):
     (directory / "cluster.key").unlink()
     with pytest.raises(ConfigError, match=r"\[cluster\] key_file"):
-        check(directory / "database-1.toml")
+        check_config_and_policy(directory / "database-1.toml")

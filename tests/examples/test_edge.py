@@ -7,7 +7,7 @@ import re
 import pytest
 
 from proxy.dialog import decoded
-from proxy.dialog.ended_call import call_history_event
+from proxy.dialog.ended_call import build_call_history_entry
 from proxy.features.gateways.failover import Gateways
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.shm.gateway_table import CALLS_ATTEMPTED_COUNTER
@@ -260,6 +260,8 @@ def test_history_has_reason_and_warning_of_the_pbx(profiles):
     events = kit.world.log.history_events
     if profiles is not None:
         records = kit.world.dialog_table.scan(0, 99)[0]
-        events = [call_history_event(decoded.decode_dialog_record(*record)) for record in records]
+        events = [
+            build_call_history_entry(decoded.decode_dialog_record(*record)) for record in records
+        ]
     details = b'Reason: Q.850;cause=1, Warning: 399 pbx "no route"'
     assert [(event.code, event.details) for event in events] == [(404, details)]

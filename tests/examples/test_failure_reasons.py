@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.ended_call import call_history_event
-from proxy.registrar.expire import expire_bindings, standalone_expiry_cutoffs
+from proxy.dialog.ended_call import build_call_history_entry
+from proxy.registrar.expire import expire_bindings, expiry_cutoffs_without_cluster
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.history import History
+from proxy.shm.history import CallAndRegistrationHistory
 from tests.support.calls.transcript import EXAMPLES
 from workers.control.commands.history import describe_history_event
 from workers.testing.policy_kit import PolicyKit
-from workers.timekeeper.history import expired_binding_events
+from workers.timekeeper.history import build_events_for_expired_bindings
 
 ALICE, BOB = "sip:alice@example.com", "sip:bob@example.com"
 CARRIERS = {"carriers": {"members": {"south": {"uri": "sip:192.0.2.51"}}}}
@@ -23,11 +23,11 @@ def kit_of(script: str, **more: object) -> PolicyKit:
 
 def history_texts(kit: PolicyKit, subject: bytes) -> list[str]:
     """Return the history texts about a user, newest first."""
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     for event in kit.world.log.history_events:
         history.add(event)
     for key, payload in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]:
-        history.add(call_history_event(decode_dialog_record(key, payload)))
+        history.add(build_call_history_entry(decode_dialog_record(key, payload)))
     return [describe_history_event(history, event, subject) for event in history.search(subject, 9)]
 
 
@@ -52,11 +52,12 @@ def registration_expired() -> str:
     )
     kit.advance(90)
     world = kit.world
-    world.log.history_events += expired_binding_events(
-        KEY, world.location.read(KEY), standalone_expiry_cutoffs(1, world.worker.wall)
+    world.log.history_events += build_events_for_expired_bindings(
+        KEY, world.location.read(KEY), expiry_cutoffs_without_cluster(1, world.worker.wall)
     )
     assert (
-        expire_bindings(world.location, KEY, standalone_expiry_cutoffs(1, world.worker.wall)) == 1
+        expire_bindings(world.location, KEY, expiry_cutoffs_without_cluster(1, world.worker.wall))
+        == 1
     )
     kit.request("INVITE", BOB, password="pw")
     call, ran_out, registered = history_texts(kit, KEY)

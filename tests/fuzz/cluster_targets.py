@@ -16,7 +16,7 @@ from proxy.dialog.deadlines import (
     reason_to_end_call_now,
 )
 from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
-from proxy.dialog.local_requests import build_in_dialog_request, routing_to_party
+from proxy.dialog.local_requests import build_in_dialog_request, in_dialog_destination_of
 from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.states import EndReason
 from proxy.errors import BadClusterFrame, BadMessage
@@ -60,10 +60,7 @@ def location_records(data: bytes) -> None:
         assert form.highest_replication_version(data) > 0
         assert form.expand_delta(data, KNOWN_RECORD) is None
         return
-    assert (
-        form.expand_delta(form.encode_delta(data, form.hash_part_unchanged_by_refresh(data)), data)
-        == data
-    )
+    assert form.expand_delta(form.encode_delta(data, form.hash_static_fields(data)), data) == data
     assert form.merge(data, bytes(bytearray(data))) is data
     pruned = form.copy_without_expired_entries(data, 1, 10**9, 5, 10**18)
     assert pruned is None or form.is_valid_body(pruned)
@@ -87,7 +84,7 @@ def dialog_records(data: bytes) -> None:
     for leg in record.callees:
         for to_caller in (False, True):
             try:
-                routing = routing_to_party(record.caller if to_caller else leg)
+                routing = in_dialog_destination_of(record.caller if to_caller else leg)
             except BadMessage:
                 continue
             bye = build_in_dialog_request(

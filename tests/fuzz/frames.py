@@ -10,10 +10,10 @@ from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
+    CallAndRateCountsMessage,
     ClusterHeartbeat,
     FrameKind,
     HelloMessage,
-    ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     SnapshotEnd,
@@ -101,7 +101,7 @@ BODIES = {
     FrameKind.HEARTBEAT: ClusterHeartbeat(
         WALL, 0, 0, 1, True, False, 0, True, ((1, True),), (("vip", WALL << 16 | 2, 2),)
     ).encode(),
-    FrameKind.COUNTS: ProfileAndRateCountsReport(((1, b"trunk", 3),)).encode(),
+    FrameKind.COUNTS: CallAndRateCountsMessage(((1, b"trunk", 3),)).encode(),
     FrameKind.BYE: b"",
 }
 

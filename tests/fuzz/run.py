@@ -1,7 +1,7 @@
 """Atheris on one target: `python -m tests.fuzz.run parse -max_total_time=60`.
 
 Runs the Python sources, so that atheris sees their branches and an over-read is an IndexError;
-`retransmission_hash` compares them with the compiled modules. Atheris is optional: pip install
+`hash_datagram_and_source` compares them with the compiled modules. Atheris is optional: pip install
 atheris.
 """
 
@@ -17,7 +17,7 @@ from types import ModuleType
 import atheris
 
 from tests.support.pure_twin import load_pure
-from workers.system.pure_python import SourceOnlyFinder
+from workers.system.pure_python import PurePythonImportFinder
 
 
 def _instrument(modules: Iterable[ModuleType]) -> None:
@@ -42,7 +42,7 @@ def main(name: str, arguments: list[str]) -> None:
         def target(data: bytes) -> None:
             assert targets.parse_results(both, data) == targets.parse_results(pure, data)
     else:
-        sys.meta_path.insert(0, SourceOnlyFinder())
+        sys.meta_path.insert(0, PurePythonImportFinder())
         from tests.fuzz import cluster_targets, targets
 
         packages = (

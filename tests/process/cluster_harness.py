@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.phones.phone import Phone
 from tests.support.servers.process_harness import (
     SETTINGS,
@@ -36,7 +36,7 @@ class Pair:
 
     def __init__(self, make: ServerFactory) -> None:
         self.make = make
-        self.port = free_port(2)  # data and heartbeat ports
+        self.port = find_free_port(2)  # data and heartbeat ports
         self.secret = "0123456789abcdef"
 
     def node(self, number: int, peers: str, more: str = "insecure = true") -> Server:

@@ -16,7 +16,7 @@ LINE = b"hello\n"
 MAX_MALLOC_NUMBER = 150  # about 120 mallocs occur between connection and reply
 SERVER = """
 import asyncio, os, socket, sys
-from workers.control.connections import LimitedConnectionServer
+from workers.control.connections import ServerWithConnectionLimit
 
 class StdoutLog:
     def warning(self, event, **fields):
@@ -27,7 +27,7 @@ async def echo(stream):
         await stream.send(line)
 
 async def serve():
-    connections = LimitedConnectionServer("test", 8, echo, StdoutLog())
+    connections = ServerWithConnectionLimit("test", 8, echo, StdoutLog())
 
     def callback_failed(loop, context):
         os.write(1, f"callback failed {context}\\n".encode())

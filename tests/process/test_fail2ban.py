@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from tests.support.servers.process_harness import SETTINGS, Server, wait_for
@@ -87,7 +87,7 @@ def provoke_failures(server: Server, http_port: int) -> list[str]:
 @pytest.mark.parametrize("destination", ["stderr", "file"])
 @pytest.mark.parametrize("log_format", ["text", "json"])
 def test_filter_matches_exactly_the_offending_addresses(make_server, log_format, destination):
-    http_port = free_port()
+    http_port = find_free_port()
     settings = SETTINGS.replace('"127.0.0.1:PORT"', '"127.0.0.1:PORT", "[::1]:PORT"')
     settings = settings.replace("[node]", '[node]\ndomains = ["example.com"]')
     settings += f'format = "{log_format}"\n' + ('file = "file"\n' if destination == "file" else "")

@@ -9,7 +9,7 @@ import socket
 import subprocess
 from collections import Counter
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.phones.load_generator import compile_load_generator
 
 USERS = 10
@@ -34,7 +34,7 @@ def test_no_new_register_while_previous_one_is_pending():
             "-D",
             "example.com",
         ]
-        argv += ["-f", str(free_port(2)), "-u", str(USERS), "-r", "200", "-d", "0.5"]
+        argv += ["-f", str(find_free_port(2)), "-u", str(USERS), "-r", "200", "-d", "0.5"]
         unanswered: dict[bytes, bytes] = {}
         with subprocess.Popen(argv, stdout=subprocess.PIPE) as generator:
             while generator.poll() is None:

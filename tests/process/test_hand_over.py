@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN
 from proxy.shm.arena import Arena
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
@@ -111,7 +111,7 @@ def test_new_workers_handle_requests_left_unread_by_old_ones(exchange, change):
 
 
 def test_reload_moves_to_new_listen_address(exchange):
-    server, other = exchange.server, free_port()
+    server, other = exchange.server, find_free_port()
     exchange.ring(4)
     edit(server, f"127.0.0.1:{server.port}", f"127.0.0.1:{other}")
     server.signal(signal.SIGHUP)
@@ -163,8 +163,9 @@ def wait_for_worker_command(server: Server, *commands: WorkerCommand) -> None:
 
     def has_command(index: int) -> bool:
         return (
-            worker_table.get_command(index) in commands
-            and worker_table.acked_commands_version(index) == worker_table.commands_version
+            worker_table.get_supervisor_command(index) in commands
+            and worker_table.last_acknowledged_command_number(index)
+            == worker_table.latest_command_number
         )
 
     wait_for(lambda: all(map(has_command, worker_table.active_slots())))

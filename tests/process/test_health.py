@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from proxy.errors import ExitStatus
 from tests.process.cluster_harness import start_both
 from tests.support.servers.health import wait_for_health
@@ -56,7 +56,7 @@ def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
 
 
 def test_unreachable_database_reports_not_synced(make_server):
-    port = free_port()
+    port = find_free_port()
     text = f'[storage]\nurls = ["mysql://u:p@127.0.0.1:{port}/x"]\n'
     mode = 'mode = "single-instance-sql-write-back"\n'
     server = make_server(SETTINGS + text + mode, "sip").start()
@@ -77,7 +77,7 @@ def test_unreachable_peer_reports_not_synced(pair):
 
 
 def test_http_health_endpoint_returns_200_or_503(make_server):
-    port = free_port()
+    port = find_free_port()
     server = make_server(SETTINGS + f'[metrics]\nlisten = "127.0.0.1:{port}"\n', "sip").start()
     wait_for(lambda: "metrics endpoint listening" in server.log)
 

@@ -25,7 +25,7 @@ def call_unknown_user(server: Server, caller: str) -> None:
     with Phone(caller, ("127.0.0.1", server.port)) as phone:
         invite = phone.build_invite("nobody")
         phone.send(invite)
-        phone.ack_failure(invite, phone.expect(404))
+        phone.send_ack_for_failure(invite, phone.expect(404))
 
 
 def test_history_is_replicated_and_survives_crashes(make_server):

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone, make_two_calls
 from loadtests.phones.push_service import FakePushService
@@ -39,7 +39,7 @@ homes = { "127.0.0.1:AT1" = [1, 2], "127.0.0.1:AT3" = [3, 4] }
 @pytest.fixture
 def ports() -> dict[int, int]:
     """The TCP port of each node."""
-    return {1: free_port(), 2: free_port()}
+    return {1: find_free_port(), 2: find_free_port()}
 
 
 def fill_in_ports(nodes: dict[int, Server], ports: dict[int, int]) -> None:

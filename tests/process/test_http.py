@@ -21,7 +21,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.phones.phone import Phone, establish_call
 from tests.process.cluster_harness import Pair, start_both
 from tests.support.servers.process_harness import (
@@ -41,7 +41,7 @@ class HttpControlClient:
     """A server with the HTTP control interface, and a client for it."""
 
     def __init__(self, make: Callable[[str], Server], more: str = "") -> None:
-        self.port = free_port()
+        self.port = find_free_port()
         self.server = make(f'[control]\nhttp = "127.0.0.1:{self.port}"\n{more}')
         self.server.start()
         wait_for(lambda: "management interface listening" in self.server.log)
@@ -375,7 +375,7 @@ def missing_fields(response: Any, path: str) -> set[str]:
 
 
 def test_opensips_tools_get_all_commands_and_fields(make_server, tmp_path):
-    file, bus = f"{tmp_path}/panel.db", free_port(2)
+    file, bus = f"{tmp_path}/panel.db", find_free_port(2)
     create_tables(f"sqlite:///{file}")
     with closing(sqlite3.connect(file)) as database, database:
         for statement in (*PANEL_INSERTS, ACCOUNT):
@@ -446,7 +446,7 @@ class MetricsClient:
     """A server with a metrics endpoint, and a client for it."""
 
     def __init__(self, make: Callable[[str], Server]) -> None:
-        self.port = free_port()
+        self.port = find_free_port()
         self.server = make(f'[metrics]\nlisten = "127.0.0.1:{self.port}"\n')
 
     def connect(self) -> socket.socket:

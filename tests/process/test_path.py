@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import Phone, make_two_calls
 from tests.support.servers.process_harness import SETTINGS
@@ -34,7 +34,7 @@ async def on_request(request):
 @pytest.mark.parametrize("dialogs", ["", "[dialog]\nenabled = true\n"], ids=["", "tracked"])
 def test_calls_reach_phones_via_their_path(make_server, dialogs):
     registrar, edge = make_server(SETTINGS, "sip"), make_server(SETTINGS, "sip", EDGE)
-    tcp = free_port()
+    tcp = find_free_port()
     for server in (registrar, edge):
         text = server.config_path.read_text()
         server.config_path.write_text(text.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]'))

@@ -50,7 +50,7 @@ def test_external_call_is_picked_up_across_workers(make_server, tmp_path):
             carol.expect(method="ACK")
             carol.cancel(own)
             ended = carol.expect(487, "INVITE", skip=(100, 180, 200))
-            carol.ack_failure(own, ended)
+            carol.send_ack_for_failure(own, ended)
             bob.respond(bob.expect(method="CANCEL"), 200, "OK")
             bob.respond(ringing, 487, "Request Terminated")
             bob.expect(method="ACK")

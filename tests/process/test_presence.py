@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import Phone
 from tests.support.servers.process_harness import SETTINGS
@@ -26,7 +26,7 @@ def next_state(watcher: Phone) -> str:
 
 
 def test_presence_closes_with_the_connection_and_reopens_with_the_next(make_server):
-    server, tcp = make_server(SETTINGS, "sip"), free_port()
+    server, tcp = make_server(SETTINGS, "sip"), find_free_port()
     text = server.config_path.read_text().replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
     text = text.replace("receive_buffer", f'tcp = ["127.0.0.1:{tcp}"]\nreceive_buffer')
     server.config_path.write_text(f"{text}\n[dialog]\nenabled = true\n")

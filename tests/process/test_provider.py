@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.phone import Phone
@@ -65,7 +65,7 @@ def call(machine: Machine, number: str) -> int:
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[list[Machine]]:
-    port = free_port(4)
+    port = find_free_port(4)
     servers = [Machine(tmp_path / host, host, port) for host in ("127.0.1.10", "127.0.1.11")]
     yield servers
     for machine in servers:

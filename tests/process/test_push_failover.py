@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.push_service import FakePushService
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.compiled
 
 
 def test_call_waiting_for_push_survives_failover(make_server: ServerFactory) -> None:
-    pair, ports = Pair(make_server), {1: free_port(), 2: free_port()}
+    pair, ports = Pair(make_server), {1: find_free_port(), 2: find_free_port()}
     with FakePushService() as service:
         more = f'insecure = true\n[push]\nurl = "{service.url}"\n'
         nodes = {number: pair.node(number, pair.url(3 - number), more) for number in ports}

@@ -90,7 +90,7 @@ class Node:
             final = self.phone.receive_final_response("INVITE")
             for invite in [each for each in waiting if f" {final.get('Call-ID')}\r" in each]:
                 waiting.remove(invite)
-                self.phone.ack_failure(invite, final)
+                self.phone.send_ack_for_failure(invite, final)
                 phrases.append(final.data.split(b"\r\n")[0].decode().split(" ", 2)[2])
         return phrases
 

@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 from loadtests.machine.certificates import generate_certificate
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.machine.processes import child_pids_by_role
 from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.tcp_tls_phones import TcpTlsPhone as Phone
@@ -22,7 +22,7 @@ SETTINGS = '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
 
 def test_tls_session_ticket_survives_streams_crash(tmp_path: Path) -> None:
     generate_certificate(tmp_path)
-    port = free_port()
+    port = find_free_port()
     with Sipherd(
         tmp_path, settings=SETTINGS, stream_listen_addresses={"tls": [f"127.0.0.1:{port}"]}
     ) as server:

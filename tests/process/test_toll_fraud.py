@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from tests.support.features.toll_fraud_agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
 from tests.support.servers.process_harness import START_TIMEOUT_S, wait_for
 from tests.support.servers.provider import SOUTH, VOICEMAIL, Machine
@@ -67,7 +67,7 @@ class Provider:
 
 @pytest.fixture
 def provider(tmp_path: Any) -> Iterator[Provider]:
-    machine = Machine(tmp_path / "server", "127.0.1.10", free_port(4))
+    machine = Machine(tmp_path / "server", "127.0.1.10", find_free_port(4))
     site = Provider(machine)
     machine.run_sections("Install", "Configure")
     cdrs = f'[dialog]\ncdr_file = "{machine.directory}/calls.jsonl"\ndelete_delay = 0\n'

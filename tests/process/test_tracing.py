@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import Phone, make_two_calls
 from tests.support.servers.process_harness import SETTINGS, ServerFactory, wait_for
@@ -26,7 +26,7 @@ class TracedServer:
 
     def __init__(self, make: ServerFactory, directory: Path, more: str = "") -> None:
         path, key = certificate(directory, DOMAIN)
-        self.tls = free_port()
+        self.tls = find_free_port()
         self.server = make(
             f'{SERVER_SETTINGS}{more}[tls]\ncertificate = "{path}"\nkey = "{key}"\n'.replace(
                 "[workers]", f'tls = ["127.0.0.1:{self.tls}"]\n[workers]', 1
@@ -127,7 +127,7 @@ def test_unreachable_collector_does_not_block_server(
     traced = TracedServer(make_server, tmp_path)
     ctl = traced.server.ctl
     with traced.server.config_path.open("a") as file:
-        file.write(f'[trace]\nhep = "udp:127.0.0.1:{free_port()}"\n')
+        file.write(f'[trace]\nhep = "udp:127.0.0.1:{find_free_port()}"\n')
     traced.server.signal(signal.SIGHUP)
     wait_for(lambda: " reloaded " in traced.server.log)
     wait_for(lambda: len({process["Edition"] for process in ctl("ps")["Processes"]}) == 1)
@@ -145,7 +145,7 @@ def test_unreachable_collector_does_not_block_server(
 
 @pytest.mark.skipif(not shutil.which("opensips-cli"), reason="PyPI's opensipscli is missing")
 def test_opensips_cli_prints_a_call(make_server: ServerFactory, tmp_path: Path) -> None:
-    port = free_port()
+    port = find_free_port()
     traced = TracedServer(make_server, tmp_path, f'[control]\nhttp = "127.0.0.1:{port}"\n')
     options = ["-o", "communication_type=http", "-o", f"url=http://127.0.0.1:{port}/mi"]
     path = tmp_path / "said"
@@ -171,7 +171,7 @@ def test_opensips_cli_prints_a_call(make_server: ServerFactory, tmp_path: Path) 
 
 @pytest.mark.skipif(not shutil.which("sngrep") or os.geteuid(), reason="needs sngrep and root")
 def test_sngrep_counts_calls(make_server: ServerFactory, tmp_path: Path) -> None:
-    port = free_port()
+    port = find_free_port()
     hep = f'[trace]\nhep = "udp:127.0.0.1:{port}"\n'
     path = tmp_path / "said"
     with path.open("wb") as output:

@@ -57,7 +57,7 @@ class TwoNetworks(NamespaceNetwork):
 def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
     """Create a phone in one network that receives only from the server's address there."""
     server = (f"10.78.{node}.1", 5060)
-    with network.in_namespace(node):
+    with network.enter_namespace(node):
         phone = Phone(user, server, f"10.78.{node}.2", port)
     phone.sock.connect(server)
     return phone

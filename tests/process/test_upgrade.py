@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.installed_versions import InstalledVersions
 from loadtests.reliability.guessing import PasswordGuesser
 from proxy.errors import SipherdError
@@ -110,7 +110,7 @@ def test_upgrade_succeeds_while_commands_keep_working(running, programs):
 
 
 def test_reload_does_not_wait_for_old_streams_process(make_server, programs):
-    listen = f'[listen]\ntcp = ["127.0.0.1:{free_port()}"]'
+    listen = f'[listen]\ntcp = ["127.0.0.1:{find_free_port()}"]'
     server = make_server(SETTINGS.replace("[listen]", listen), "sip")
     programs.install("1")
     server.program = programs.current_symlink
@@ -137,7 +137,12 @@ BROKEN_VERSIONS = {
         "uses a different inter-process protocol",
     ),
     "another layout": (
-        {"tables/shared_files": ('"shards.table", ShardTable', '"shards.table", SharedByteString')},
+        {
+            "tables/shared_files": (
+                '"shards.table", CallIdToWorkerMap',
+                '"shards.table", SharedByteString',
+            )
+        },
         "is not a page",
     ),
     "other settings": (

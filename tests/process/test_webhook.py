@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.phones.phone import Phone, establish_call, hang_up
 from tests.support.servers.process_harness import SETTINGS, wait_for
 
@@ -53,7 +53,7 @@ class Receiver(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def port() -> int:
-    return free_port()
+    return find_free_port()
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def test_no_event_is_lost_while_receiver_is_down(make_server, port, receive):
         hang_up(alice, alice, bob, call)
         invite = alice.build_invite("nobody")
         alice.send(invite)
-        alice.ack_failure(invite, alice.expect(404))
+        alice.send_ack_for_failure(invite, alice.expect(404))
         kill(server, "timekeeper")
         wait_for(lambda: statistic(server, "waiting") == 7)
         events = receive()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.sip.message import parse
-from proxy.sip.references import shift_cseq_references
+from proxy.sip.references import renumber_cseq_in_rack_and_event
 from tests.support.calls.flow import Flow
 from tests.support.calls.scenario_steps import SET_UP, TRANSFER_ANSWER_STEPS, expect
 
@@ -77,7 +77,7 @@ def test_only_cseq_references_are_shifted(method: str, line: str, value: bytes |
         f"{method} sip:a@b SIP/2.0\r\nVia: SIP/2.0/UDP a;branch=z9hG4bK1\r\nTo: <sip:a@b>\r\n"
         f"From: <sip:a@b>;tag=1\r\nCall-ID: 1\r\nCSeq: 20 {method}\r\n{line}\r\n\r\n".encode()
     )
-    assert [*shift_cseq_references(request, lambda number: number - 10).values()] == (
+    assert [*renumber_cseq_in_rack_and_event(request, lambda number: number - 10).values()] == (
         [value] if value else []
     )
 
@@ -87,4 +87,6 @@ def test_each_rack_is_shifted_unless_it_would_overflow() -> None:
         b"PRACK sip:a@b SIP/2.0\r\nv: SIP/2.0/UDP a\r\nt: <sip:a@b>\r\nf: <sip:a@b>\r\ni: 1\r\n"
         b"CSeq: 1 PRACK\r\nRAck: 1 2147483638 INVITE\r\nRAck: 2 2147483637 INVITE\r\n\r\n"
     )
-    assert shift_cseq_references(request, lambda number: number + 10) == {6: b"2 2147483647 INVITE"}
+    assert renumber_cseq_in_rack_and_event(request, lambda number: number + 10) == {
+        6: b"2 2147483647 INVITE"
+    }

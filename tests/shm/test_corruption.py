@@ -25,7 +25,7 @@ def healthy(small_files: None, tmp_path_factory: pytest.TempPathFactory) -> tupl
     for key, payload in EXPECTED.items():
         assert table.commit(key, 0, payload, 1000, 1)
     used = table.used_bytes
-    table.close(clean=True)
+    table.close(is_clean_shutdown=True)
     return path.read_bytes(), used
 
 
@@ -53,9 +53,9 @@ def use(table: LocationTable) -> None:
     assert len(rows) == len(dict(rows)) == table.count
     assert dict(rows).items() <= EXPECTED.items()
     for key, payload in rows:
-        assert table.read_with_commit_stamp(key)[0] == payload
+        assert table.read_with_cas_token(key)[0] == payload
     for key in EXPECTED:
-        assert table.commit(key, table.read_with_commit_stamp(key)[1], b"renewed" * 40, 1, 1)
+        assert table.commit(key, table.read_with_cas_token(key)[1], b"renewed" * 40, 1, 1)
     report = check_hash_table_consistency(table)
     assert (report.errors, report.leaked_slots, report.record_count) == ([], 0, len(EXPECTED))
     assert report.free_slots + report.record_count == report.total_slots
@@ -131,8 +131,8 @@ def test_corruption_at_run_time_causes_no_crash(healthy, tmp_path):
                 table.arena.put_u32(at, source.randrange(1 << 32))
             for key in EXPECTED:
                 try:
-                    table.read_with_commit_stamp(key)
-                    table.commit(key, table.read_with_commit_stamp(key)[1], b"renewed" * 40, 1, 1)
+                    table.read_with_cas_token(key)
+                    table.commit(key, table.read_with_cas_token(key)[1], b"renewed" * 40, 1, 1)
                 except ShmError:
                     pass
             table.scan(0, 1000)
@@ -155,9 +155,9 @@ def test_reader_unlinks_a_record_whose_length_exceeds_its_page(table, length):
     keys = colliding_keys(table, 2)
     for key in keys:
         assert table.commit(key, 0, b"payload", 1, 1)
-    second = table.slabs.read_linked_slot_offset(table.bucket_head_offset(table.hash_key(keys[1])))
+    second = table.slabs.follow_slot_pointer(table.bucket_head_offset(table.hash_key(keys[1])))
     table.arena.put_u32(second + layout.PAYLOAD_LENGTH_OFFSET, length)
-    assert table.read_with_commit_stamp(keys[1]) == (None, 0)
+    assert table.read_with_cas_token(keys[1]) == (None, 0)
     assert table.commit(keys[1], 0, b"anew", 1, 1)
     assert [*map(table.read, keys)] == [b"payload", b"anew"]
     assert check_hash_table_consistency(table).ok

@@ -16,10 +16,10 @@ import pytest
 from proxy.errors import ShmError, TableFull
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
-from proxy.shm.shards import ShardTable
+from proxy.shm.shards import CallIdToWorkerMap
 from tests.support.shm.processes import colliding_keys, crash_points, killed_at, run
 
 pytestmark = pytest.mark.usefixtures("small_files")  # the table file is copied for each crash
@@ -41,7 +41,7 @@ NEIGHBOURS = {"alone": (0, 0), "before others": (0, 2), "after others": (2, 0), 
 
 def put(table: LocationTable, key: bytes, value: tuple[bytes, int] | None) -> None:
     payload, units = value or (None, 0)
-    assert table.commit(key, table.read_with_commit_stamp(key)[1], payload, 1000, units)
+    assert table.commit(key, table.read_with_cas_token(key)[1], payload, 1000, units)
 
 
 def contents(table: LocationTable) -> dict[bytes, bytes]:
@@ -58,7 +58,7 @@ def verify_after(
     table: LocationTable, key: bytes, records: Records, before: object, after: object, copy: Path
 ) -> bool:
     """Check all invariants after a crash; return True if the new state took effect."""
-    payload = table.read_with_commit_stamp(key)[0]
+    payload = table.read_with_cas_token(key)[0]
     states = [None if state is None else state[0] for state in (before, after)]
     assert payload in states
     now = after if payload == states[1] and before != after else before
@@ -83,8 +83,8 @@ def verify_after(
     units = expected_units(records) + (0 if now is None else now[1])
     assert report.errors == []
     assert (
-        (report.record_count, report.statistics_total)
-        == (table.count, table.statistics_total)
+        (report.record_count, report.total_item_count)
+        == (table.count, table.total_item_count)
         == (len(whole), units)
     )
     assert report.free_slots + report.record_count + report.leaked_slots == report.total_slots
@@ -118,9 +118,9 @@ def test_crash_at_any_store_leaves_the_old_or_the_new_record(
             put(table, key, before)
         for name in others[behind : behind + ahead]:
             put(table, name, records[name])
-        commit_stamp = table.read_with_commit_stamp(key)[1]
+        cas_token = table.read_with_cas_token(key)[1]
         payload, units = after or (None, 0)
-        kill(table.commit, key, commit_stamp, payload, 1000, units)
+        kill(table.commit, key, cas_token, payload, 1000, units)
         copy = tmp_path / "copy"
         committed.append(verify_after(table, key, records, before, after, copy))
         copy.unlink()
@@ -138,8 +138,8 @@ def test_crash_during_crash_repair_is_repaired_too(make_table):
             for name in colliding_keys(table, 4):
                 put(table, name, big)
             key = colliding_keys(table, 1)[0]
-            commit_stamp = table.read_with_commit_stamp(key)[1]
-            if not killed_at(first, table.commit, key, commit_stamp, new, 1000, 2):
+            cas_token = table.read_with_cas_token(key)[1]
+            if not killed_at(first, table.commit, key, cas_token, new, 1000, 2):
                 assert first > 15
                 return
             seen = contents(table)
@@ -183,8 +183,8 @@ def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):
     table = make_table()
     for number in range(20):
         put(table, b"k%d" % number, (b"%d" % number * 40, 1))
-    commit_stamp = table.read_with_commit_stamp(b"k3")[1]
-    assert killed_at(12, lambda: table.commit(b"k3", commit_stamp, b"new" * 50, 1000, 2))
+    cas_token = table.read_with_cas_token(b"k3")[1]
+    assert killed_at(12, lambda: table.commit(b"k3", cas_token, b"new" * 50, 1000, 2))
     whole = contents(table)
     table.close()
     copy = tmp_path / "copy"
@@ -217,7 +217,7 @@ def test_crash_while_creating_leaves_a_file_that_is_rejected(tmp_path):
 
 
 def test_producer_crash_leaves_a_whole_message_or_none():
-    inbox = Inbox.create(size=4096)
+    inbox = InterProcessQueue.create(size=4096)
     for kill in crash_points(10):
         assert inbox.push(1, b"before", 1, b"b" * 100)
         kill(lambda: inbox.push(2, b"dying", 2, b"d" * 900))
@@ -233,7 +233,7 @@ def test_producer_crash_leaves_a_whole_message_or_none():
 
 
 def test_consumer_crash_leaves_remaining_messages_to_its_successor():
-    inbox = Inbox.create(size=4096)
+    inbox = InterProcessQueue.create(size=4096)
     for kill in crash_points(1):
         for number in range(4):
             assert inbox.push(number, b"a", number, b"x" * 50)
@@ -251,7 +251,7 @@ def test_crash_while_claiming_a_gateway_row_blocks_no_other_gateway():
 
 
 def test_crash_while_spreading_shards_leaves_each_with_an_owner():
-    shards = ShardTable.create(None, 4)
+    shards = CallIdToWorkerMap.create(None, 4)
     for store in range(1, 300, 50):
         killed_at(store, lambda: shards.distribute_shards([0, 1, 2]))
         assert {shards.owning_worker(shard) for shard in range(1024)} <= {0, 1, 2, 3}

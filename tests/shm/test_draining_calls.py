@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.draining_calls import HASH_SLOT_COUNT, MAX_DRAINING_CALLS, DrainingWorkerCalls
+from proxy.shm.draining_calls import HASH_SLOT_COUNT, MAX_DRAINING_CALLS, CallIdsOfDrainingWorker
 from tests.support.shm.processes import crash_points
 
 CALLS = st.sampled_from(
@@ -19,7 +19,7 @@ CALLS = st.sampled_from(
 
 @given(st.lists(st.tuples(st.booleans(), CALLS), max_size=60))
 def test_behaves_like_a_set(steps):
-    draining_calls = DrainingWorkerCalls.create()
+    draining_calls = CallIdsOfDrainingWorker.create()
     expected: set[int] = set()
     for add, call in steps:
         if add:
@@ -35,7 +35,7 @@ def test_behaves_like_a_set(steps):
 
 
 def test_many_calls_can_be_added_and_removed():
-    draining_calls = DrainingWorkerCalls.create()
+    draining_calls = CallIdsOfDrainingWorker.create()
     numbers = random.Random(7)
     calls = [numbers.getrandbits(32) for _ in range(100_000)]
     assert all(draining_calls.add(call) for call in calls)
@@ -53,7 +53,7 @@ def test_many_calls_can_be_added_and_removed():
 
 
 def test_full_set_rejects_new_calls_and_lookups_terminate():
-    draining_calls = DrainingWorkerCalls.create()
+    draining_calls = CallIdsOfDrainingWorker.create()
     assert [
         draining_calls.add(1),
         draining_calls.contains_call(1),
@@ -75,19 +75,19 @@ def test_full_set_rejects_new_calls_and_lookups_terminate():
 
 def test_set_is_joined_by_path_and_a_foreign_file_is_rejected(tmp_path):
     path = str(tmp_path / "kept")
-    draining_calls = DrainingWorkerCalls.create(path)
+    draining_calls = CallIdsOfDrainingWorker.create(path)
     draining_calls.add(77)
-    joined = DrainingWorkerCalls.open_shared(path)
+    joined = CallIdsOfDrainingWorker.open_shared(path)
     assert joined.contains_call(77)
     draining_calls.add(78)
     assert joined.contains_call(78)
     draining_calls.arena.put_u64(0, 5)
     with pytest.raises(ShmError):
-        DrainingWorkerCalls.open_shared(path)
+        CallIdsOfDrainingWorker.open_shared(path)
 
 
 def test_crash_at_any_store_does_not_affect_other_calls():
-    draining_calls = DrainingWorkerCalls.create()
+    draining_calls = CallIdsOfDrainingWorker.create()
     for call in range(100, 110):
         draining_calls.add(call)
     for kill in crash_points(1):

@@ -12,10 +12,10 @@ from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
     EventRing,
-    bucket_for_search_key,
-    normalize_search_key,
+    normalize_search_term,
+    search_index_bucket,
 )
-from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
+from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
 from tests.support.shm.processes import crash_points
 
 NOON = 1_700_000_000_000
@@ -50,7 +50,7 @@ def test_event_round_trips_through_encoding():
     ],
 )
 def test_event_is_found_by_each_participant(text):
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     assert history.search(text, 9) == []
     history.add(call(1))
     history.add(call(2, b"4940@example.com", b"4950@example.com", source=b"192.0.2.1:5060"))
@@ -61,19 +61,19 @@ def test_event_is_found_by_each_participant(text):
 
 
 def test_name_lookup_ignores_case_and_notation():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     phone = {"source": b"[2001:db8::7]:5060"}
     event = call(1, user=b"AZ@example.com", other=b"+4930222@example.com", **phone)
     history.add(event)
     names = (b"az", b"aZ", b"AZ@example.com", b"4930222", b"+4930222", b"2001:db8::7")
     for name in names:
         assert history.search(name, 9) == [event]
-        assert bucket_for_search_key(name) == bucket_for_search_key(normalize_search_key(name))
+        assert search_index_bucket(name) == search_index_bucket(normalize_search_term(name))
 
 
 def test_newest_event_evicts_the_oldest():
     # the size is a setting, so any number must work
-    history = History.create(None, MIN_FILE_BYTES + 5)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES + 5)
     random.seed(7)
     added = [
         call(n, *(b"%d@x" % random.randrange(50) for _ in "ab"), phrase=b"x" * (n % 99))._replace(
@@ -138,7 +138,7 @@ def test_wrapping_event_evicts_all_events_it_overlaps():
 
 
 def test_repeated_event_is_counted_in_the_first_entry():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     wrong = HistoryEvent(EventKind.REFUSED, NOON, ALICE, source=b"203.0.113.8:5060", code=401)
     for number in range(500):
         again = wrong._replace(at_ms=NOON + 30_000 * number, source=b"203.0.113.8:%d" % number)
@@ -154,28 +154,28 @@ def test_repeated_event_is_counted_in_the_first_entry():
 
 
 def test_a_number_is_found_by_its_last_digits():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     for number in range(20_000):  # wraps the ring more than once
         history.add(call(number, b"%d@192.0.2.1" % (4930_000_000 + number), b"+1%d@x" % number))
-    numbers = set(history.numbers_ending_with(b"19876"))
+    numbers = set(history.phone_numbers_ending_with(b"19876"))
     assert numbers == {b"4930019876@192.0.2.1", b"+119876@x"}
-    assert set(history.numbers_ending_with(b"77777")) == set()
+    assert set(history.phone_numbers_ending_with(b"77777")) == set()
     short, long = b"77777@x", b"123456789077777@x"
     history.add(call(20_000, short, long))
-    assert set(history.numbers_ending_with(b"77777")) == {short, long}
+    assert set(history.phone_numbers_ending_with(b"77777")) == {short, long}
 
 
 def test_number_spanning_two_file_chunks_is_found(monkeypatch):
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     history.add(call(1))
     at = history.ring_buffer.arena.copy(history.ring_buffer.file_offset(0), 999).index(b"0111@")
     for shift in (-1, 2):
         monkeypatch.setattr("proxy.shm.history.SCAN_CHUNK_BYTES", at + shift)
-        assert [*history.numbers_ending_with(b"0111")] == [ALICE]
+        assert [*history.phone_numbers_ending_with(b"0111")] == [ALICE]
 
 
 def test_event_chains_find_events_by_category():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     kinds = {
         EventCategory.FAILURES: {"code": 403, "rejected_by": b"gateway north"},
         EventCategory.GATEWAY_CALLS: {"code": 200, "gateways": b"north south"},
@@ -215,7 +215,7 @@ def test_classification_of_events_as_failures():
 
 
 def test_events_are_merged_only_if_all_relevant_fields_match():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     wrong = HistoryEvent(
         EventKind.REFUSED, NOON, ALICE, code=403, rejected_by=b"policy", phrase=b"no"
     )
@@ -245,7 +245,7 @@ def test_events_are_merged_only_if_all_relevant_fields_match():
 
 def test_same_username_in_two_domains_is_two_phones():
     """This holds even with one source address, as for two tenants behind an edge proxy."""
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     for domain in (b"one.example", b"two.example"):
         phone = HistoryEvent(EventKind.REGISTERED, NOON, b"100@" + domain, source=b"192.0.2.1:5060")
         busy = call(len(history.search(ALICE, 9)), other=b"200@" + domain, code=486)
@@ -256,7 +256,7 @@ def test_same_username_in_two_domains_is_two_phones():
 
 def test_late_reported_repeat_does_not_move_the_last_time_back():
     """Calls are reported when they end, with their start time."""
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     newest = call(0, code=487, call_id=b"call-50@x")
     for number in (0, 50, 20):
         history.add(call(number, code=487))
@@ -266,7 +266,7 @@ def test_late_reported_repeat_does_not_move_the_last_time_back():
 
 
 def test_truncated_fields_are_still_found_and_deduplicated():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     long = call(1, call_id=b"c" * 130 + b"@x", code=403, phrase=b"p" * 130)
     again = long._replace(at_ms=NOON + 3_000, call_id=b"another@x")
     assert [history.add(item) for item in (long, long, again)] == [True, False, True]
@@ -276,7 +276,7 @@ def test_truncated_fields_are_still_found_and_deduplicated():
 
 
 def test_event_is_found_by_account_and_by_transferor():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     event = call(1, user=b"4930333@example.com", account=ALICE, transferred_by=b"carol@example.com")
     history.add(event)
     history_event = call(2, transferred_by=b"call_transfer")  # transferred by a control command
@@ -302,7 +302,7 @@ def test_rejections_by_local_limits_are_failures():
 
 
 def test_duplicate_event_is_not_added():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     assert [history.add(call(1)), history.add(call(1)), history.add(call(2))] == [1, 0, 1]
     assert history.search(ALICE, 9) == [call(2), call(1)], "the duplicate is not counted"
     assert history.add(call(2, call_id=b"another@x")), "two different calls at the same time"
@@ -311,7 +311,7 @@ def test_duplicate_event_is_not_added():
 
 
 def test_bindings_expiring_in_the_same_second_are_separate_events():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     desk = HistoryEvent(EventKind.EXPIRED, NOON, ALICE, source=b"192.0.2.1:5060", phrase=b"desk")
     other_host = desk._replace(source=b"192.0.2.2:5060")
     other_port = desk._replace(source=b"192.0.2.1:5062", phrase=b"app")
@@ -325,7 +325,7 @@ def test_bindings_expiring_in_the_same_second_are_separate_events():
 
 
 def test_old_events_are_purged():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     for number in range(10):
         history.add(call(number))
     history.delete_older_than(NOON + 4_000, 3)
@@ -342,7 +342,7 @@ def test_old_events_are_purged():
 
 
 def test_recently_repeated_event_is_not_purged():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     wrong = HistoryEvent(EventKind.REFUSED, NOON, ALICE, code=403)
     history.add(wrong), history.add(wrong._replace(at_ms=NOON + 3_600_000))
     history.delete_older_than(NOON + 3_600_000, 9)
@@ -355,11 +355,13 @@ def test_recently_repeated_event_is_not_purged():
 def test_history_survives_a_writer_crash_at_any_store(tmp_path):
     """The next writer may or may not find the interrupted event, but finds all earlier ones."""
     path = str(tmp_path / "history")
-    History.create(path, MIN_FILE_BYTES).close()
+    CallAndRegistrationHistory.create(path, MIN_FILE_BYTES).close()
     earlier_events: list[HistoryEvent] = []
     for number, kill in enumerate(crash_points(5)):
-        kill(lambda number=number: History.open_exclusive(path).add(call(number)))
-        history = History.open_exclusive(path)
+        kill(
+            lambda number=number: CallAndRegistrationHistory.open_exclusive(path).add(call(number))
+        )
+        history = CallAndRegistrationHistory.open_exclusive(path)
         history_events = history.search(ALICE, 999)[::-1]
         assert history_events[: len(earlier_events)] == earlier_events
         assert len(history_events) - len(earlier_events) < 2
@@ -373,16 +375,16 @@ def test_history_survives_a_writer_crash_at_any_store(tmp_path):
 
 def test_only_one_process_can_be_the_writer(tmp_path):
     path = str(tmp_path / "history")
-    History.create(path, MIN_FILE_BYTES).close()
-    writer = History.open_exclusive(path)
+    CallAndRegistrationHistory.create(path, MIN_FILE_BYTES).close()
+    writer = CallAndRegistrationHistory.open_exclusive(path)
     with pytest.raises(ShmError):
-        History.open_exclusive(path)
+        CallAndRegistrationHistory.open_exclusive(path)
     writer.add(call(1))
-    assert History.open_shared(path).search(ALICE, 9) == [call(1)]
+    assert CallAndRegistrationHistory.open_shared(path).search(ALICE, 9) == [call(1)]
 
 
 def test_repeated_failure_has_the_newest_call_id_and_earlier_calls_stay_findable():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     for number in (1, 2, 3):
         history.add(call(number, code=403, details=b"Reason: Q.850;cause=21"))
     merged = call(1, code=403, details=b"Reason: Q.850;cause=21")
@@ -395,6 +397,6 @@ def test_repeated_failure_has_the_newest_call_id_and_earlier_calls_stay_findable
 
 
 def test_flood_of_failed_calls_stores_few_events():
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     stored = sum(history.add(call(n, code=403)._replace(at_ms=NOON + n)) for n in range(500))
     assert (stored, [event.occurrences for event in history.events()]) == (10, [500])

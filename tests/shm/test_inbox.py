@@ -11,7 +11,7 @@ import pytest
 from proxy.errors import ShmError
 from proxy.shm import inbox as rings
 from proxy.shm import layout
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from tests.support.shm.processes import crash_points, spawn, wait
 from workers.system.wakeups import wake_inbox_owner
 
@@ -19,7 +19,7 @@ Message = tuple[int, bytes, int, bytes]
 
 
 def test_messages_round_trip_in_order():
-    inbox = Inbox.create(size=65_536)
+    inbox = InterProcessQueue.create(size=65_536)
     sent: list[Message] = [
         (0, b"", 0, b""),
         (1, b"sockaddr-in-16by", 12_345_678_901_234, b"REGISTER sip:example.com SIP/2.0"),
@@ -34,7 +34,7 @@ def test_messages_round_trip_in_order():
 
 
 def test_the_ring_wraps_at_every_offset():
-    inbox = Inbox.create(size=4096)
+    inbox = InterProcessQueue.create(size=4096)
     source = random.Random(1)
     queue: list[Message] = []
     for number in range(20_000):
@@ -55,7 +55,7 @@ def test_the_ring_wraps_at_every_offset():
 
 
 def test_full_ring_rejects_messages_and_keeps_its_contents():
-    inbox = Inbox.create(size=4096)
+    inbox = InterProcessQueue.create(size=4096)
     count = 0
     while inbox.push(1, b"a", count, b"x" * 100):
         count += 1
@@ -70,7 +70,7 @@ def test_full_ring_rejects_messages_and_keeps_its_contents():
 
 def test_push_waits_for_a_preempted_producer(monkeypatch):
     monkeypatch.setattr(rings, "NORMAL_LOCK_TIMEOUT_NS", 30_000_000_000)
-    inbox = Inbox.create(size=4096)
+    inbox = InterProcessQueue.create(size=4096)
     locked_read, locked_write = os.pipe()
 
     def hold() -> None:
@@ -88,7 +88,7 @@ def test_push_waits_for_a_preempted_producer(monkeypatch):
 
 
 def test_consumer_that_keeps_up_uses_only_the_start_of_the_ring():
-    inbox = Inbox.create(size=1 << 20)
+    inbox = InterProcessQueue.create(size=1 << 20)
     for number in range(400):
         messages = [(1, b"a", number, bytes([number & 255]) * 2_000) for _ in range(3)]
         for message in messages:
@@ -99,7 +99,7 @@ def test_consumer_that_keeps_up_uses_only_the_start_of_the_ring():
 
 
 def test_stalled_consumer_has_the_full_ring_capacity():
-    inbox, data = Inbox.create(size=1 << 20), bytes(2_000)
+    inbox, data = InterProcessQueue.create(size=1 << 20), bytes(2_000)
     for _ in range(100):  # enough messages that the next one restarts at the beginning of the ring
         assert inbox.push(1, b"a", 0, data)
     assert len(inbox.pop_batch(101)) == 100
@@ -114,7 +114,7 @@ def test_stalled_consumer_has_the_full_ring_capacity():
 def test_crash_while_rewinding_leaves_a_consistent_ring(crashing):
     data = bytes(2_000)
     for kill in crash_points(4):
-        inbox = Inbox.create(size=1 << 20)
+        inbox = InterProcessQueue.create(size=1 << 20)
         for _ in range(100):
             assert inbox.push(1, b"a", 0, data)
         assert len(inbox.pop_batch(100)) == 100
@@ -129,7 +129,7 @@ def test_crash_while_rewinding_leaves_a_consistent_ring(crashing):
 
 
 def test_corrupt_ring_is_emptied_and_counted():
-    inbox = Inbox.create(size=4096)
+    inbox = InterProcessQueue.create(size=4096)
     for word in (7, 0, 12, 1 << 20, 8, 36):
         inbox.push(1, b"a", 1, b"x")
         tail = inbox.arena.u64(4096 + 64)
@@ -142,64 +142,64 @@ def test_corrupt_ring_is_emptied_and_counted():
 
 
 def test_consumer_is_woken_only_once_per_sleep():
-    inbox = Inbox.create(size=4096)
-    assert inbox.wakeup_request_id() == 0
+    inbox = InterProcessQueue.create(size=4096)
+    assert inbox.pending_wakeup_id() == 0
     assert inbox.request_wakeup()
-    dead = inbox.wakeup_request_id()
+    dead = inbox.pending_wakeup_id()
     assert inbox.request_wakeup(), "a restarted consumer requests a wakeup again"
-    inbox.mark_wakeup_sent(dead)
-    first = inbox.wakeup_request_id()
+    inbox.mark_reader_as_woken(dead)
+    first = inbox.pending_wakeup_id()
     assert inbox.push(1, b"a", 1, b"x")
-    assert inbox.wakeup_request_id()
-    inbox.mark_wakeup_sent(first)
-    assert inbox.wakeup_request_id() == 0
+    assert inbox.pending_wakeup_id()
+    inbox.mark_reader_as_woken(first)
+    assert inbox.pending_wakeup_id() == 0
     assert inbox.push(1, b"a", 2, b"x")
-    assert inbox.wakeup_request_id() == 0, "the consumer will find both messages"
+    assert inbox.pending_wakeup_id() == 0, "the consumer will find both messages"
     inbox.cancel_wakeup_request()
-    assert (inbox.request_wakeup(), inbox.wakeup_request_id()) == (False, 0)
+    assert (inbox.request_wakeup(), inbox.pending_wakeup_id()) == (False, 0)
     inbox.pop_batch(2)
     assert inbox.request_wakeup()
-    assert inbox.wakeup_request_id() not in (0, dead, first)
-    inbox.mark_wakeup_sent(first)  # from a delayed producer; refers to an earlier sleep
+    assert inbox.pending_wakeup_id() not in (0, dead, first)
+    inbox.mark_reader_as_woken(first)  # from a delayed producer; refers to an earlier sleep
     assert inbox.push(1, b"a", 3, b"x")
-    assert inbox.wakeup_request_id()
+    assert inbox.pending_wakeup_id()
 
 
 def test_sleep_sequence_number_wraps_around():
-    inbox = Inbox.create(size=4096)
+    inbox = InterProcessQueue.create(size=4096)
     inbox.arena.put_u32(4096 + 64 + 8, 0xFFFFFFFE)
     assert inbox.request_wakeup()
-    assert inbox.wakeup_request_id() == 0xFFFFFFFF
-    inbox.mark_wakeup_sent(0xFFFFFFFF)
-    assert inbox.wakeup_request_id() == 0
+    assert inbox.pending_wakeup_id() == 0xFFFFFFFF
+    inbox.mark_reader_as_woken(0xFFFFFFFF)
+    assert inbox.pending_wakeup_id() == 0
     assert inbox.request_wakeup()
-    assert inbox.wakeup_request_id() == 1
+    assert inbox.pending_wakeup_id() == 1
     inbox.cancel_wakeup_request()
-    assert inbox.wakeup_request_id() == 0
+    assert inbox.pending_wakeup_id() == 0
 
 
 @pytest.mark.parametrize("size", [0, 1024, 5000, 4097])
 def test_invalid_size_is_rejected(size):
     with pytest.raises(ShmError, match="power of two"):
-        Inbox.create(size=size)
+        InterProcessQueue.create(size=size)
 
 
 def test_file_backed_ring_can_be_reattached(tmp_path):
     path = str(tmp_path / "inbox")
-    inbox = Inbox.create(path, 4096)
+    inbox = InterProcessQueue.create(path, 4096)
     inbox.push(1, b"a", 1, b"x")
     with pytest.raises(ShmError, match="in use"):
-        Inbox.attach(path)
+        InterProcessQueue.attach(path)
     inbox.arena.lock(layout.HEADER_BYTES)
     cut = shutil.copy(path, tmp_path / "cut")  # as a power cut leaves it
     inbox.arena.unlock(layout.HEADER_BYTES)
-    again = Inbox.attach(str(cut))
+    again = InterProcessQueue.attach(str(cut))
     assert (again.pop_batch(5), again.push(1, b"a", 2, b"y")) == ([(1, b"a", 1, b"x")], True)
 
 
 def test_no_wake_up_is_lost_between_processes():
     """Producers write the eventfd only on request, so a lost wake-up would hang the poll."""
-    inbox = Inbox.create(size=65_536)
+    inbox = InterProcessQueue.create(size=65_536)
     wake = os.eventfd(0, os.EFD_NONBLOCK)
     producers, each = 3, 3000
 

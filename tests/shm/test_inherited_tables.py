@@ -11,62 +11,83 @@ import pytest
 
 from proxy.errors import LockTimeout, ShmError
 from proxy.shm.arena import Arena
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
+from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.draining_calls import DrainingWorkerCalls
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.query_cache_table import QueryCacheTable
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import RateLimitTable
-from proxy.shm.shards import ShardTable
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.worker_table import WorkerTable
 
-TIMING = RateLimitTiming(10_000, 10_000, 200, False, 3_600_000)
+TIMING = RateLimitIntervals(10_000, 10_000, 200, False, 3_600_000)
 KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
-    "answers": (lambda path: QueryCacheTable.create(path, 64), QueryCacheTable.from_arena),
-    "changes": (lambda path: TableChangeRing.create(path, 64), TableChangeRing.from_arena),
+    "answers": (lambda path: QueryCacheTable.create(path, 64), QueryCacheTable.from_shared_memory),
+    "changes": (
+        lambda path: ChangeLogRingBuffer.create(path, 64),
+        ChangeLogRingBuffer.from_shared_memory,
+    ),
     "cluster": (
         lambda path: SharedClusterState.create(path, 1, ("vip",)),
-        lambda arena: SharedClusterState.from_arena(arena, 1, ("vip",)),
+        lambda arena: SharedClusterState.from_shared_memory(arena, 1, ("vip",)),
     ),
     "destinations": (
         lambda path: DestinationHealthTable.create(path, 64),
-        DestinationHealthTable.from_arena,
+        DestinationHealthTable.from_shared_memory,
     ),
-    "dialogs": (lambda path: DialogTable.create(path, 64), DialogTable.from_arena),
-    "gateways": (lambda path: GatewayTable.create(path, 8), GatewayTable.from_arena),
-    "inbox": (lambda path: Inbox.create(path, 4_096), Inbox.from_arena),
-    "kept": (DrainingWorkerCalls.create, DrainingWorkerCalls.from_arena),
-    "location": (lambda path: LocationTable.create(path, 64), LocationTable.from_arena),
-    "nonces": (lambda path: NonceTable.create(path, 100, 300_000, 1), NonceTable.from_arena),
-    "page": (SharedByteString.create, SharedByteString.from_arena),
+    "dialogs": (lambda path: DialogTable.create(path, 64), DialogTable.from_shared_memory),
+    "gateways": (lambda path: GatewayTable.create(path, 8), GatewayTable.from_shared_memory),
+    "inbox": (
+        lambda path: InterProcessQueue.create(path, 4_096),
+        InterProcessQueue.from_shared_memory,
+    ),
+    "kept": (CallIdsOfDrainingWorker.create, CallIdsOfDrainingWorker.from_shared_memory),
+    "location": (lambda path: LocationTable.create(path, 64), LocationTable.from_shared_memory),
+    "nonces": (
+        lambda path: NonceTable.create(path, 100, 300_000, 1),
+        NonceTable.from_shared_memory,
+    ),
+    "page": (SharedByteString.create, SharedByteString.from_shared_memory),
     "pipes": (
         lambda path: RateLimitTable.create(path, 16, TIMING, seed=7),
-        RateLimitTable.from_arena,
+        RateLimitTable.from_shared_memory,
     ),
-    "places": (WorkerTable.create, WorkerTable.from_arena),
-    "profiles": (lambda path: ProfileTable.create(path, 16, 16), ProfileTable.from_arena),
-    "rows": (lambda path: SharedRowLists.create(path, 2, 4_096), SharedRowLists.from_arena),
-    "shards": (lambda path: ShardTable.create(path, 3), ShardTable.from_arena),
-    "slots": (lambda path: ProcessTable.create(path, 4, 3), ProcessTable.from_arena),
+    "places": (WorkerTable.create, WorkerTable.from_shared_memory),
+    "profiles": (
+        lambda path: DialogProfileTable.create(path, 16, 16),
+        DialogProfileTable.from_shared_memory,
+    ),
+    "rows": (
+        lambda path: SharedDatabaseTableCache.create(path, 2, 4_096),
+        SharedDatabaseTableCache.from_shared_memory,
+    ),
+    "shards": (
+        lambda path: CallIdToWorkerMap.create(path, 3),
+        CallIdToWorkerMap.from_shared_memory,
+    ),
+    "slots": (lambda path: ProcessTable.create(path, 4, 3), ProcessTable.from_shared_memory),
     "sources": (
         lambda path: FloodSourceTable.create(
             path, 64, sampling_interval_ms=2_000, max_datagrams_per_interval=9
         ),
-        FloodSourceTable.from_arena,
+        FloodSourceTable.from_shared_memory,
     ),
-    "words": (lambda path: NamedSharedIntegers.create(path, 8), NamedSharedIntegers.from_arena),
+    "words": (
+        lambda path: NamedSharedIntegers.create(path, 8),
+        NamedSharedIntegers.from_shared_memory,
+    ),
 }
 
 
@@ -102,8 +123,8 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
     table = LocationTable.create(str(tmp_path / "t"), 64)
     assert table.commit(b"alice", 0, b"payload", 9, 1)
     arena = Arena.inherit(table.arena.descriptor, "t")
-    other = LocationTable.from_arena(arena)
-    assert other.read_with_commit_stamp(b"alice")[0] == b"payload"
+    other = LocationTable.from_shared_memory(arena)
+    assert other.read_with_cas_token(b"alice")[0] == b"payload"
     assert other.count == 1
     stripe_at = table.stripe_lock_offset(table.hash_key(b"alice"))
     locked_fd = os.eventfd(0)
@@ -115,7 +136,7 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
     os.eventfd_read(locked_fd)
     try:
         with pytest.raises(LockTimeout):
-            LocationTable.from_arena(Arena.inherit(table.arena.descriptor, "t")).commit(
+            LocationTable.from_shared_memory(Arena.inherit(table.arena.descriptor, "t")).commit(
                 b"alice", 0, b"new", 9, 1
             )
     finally:
@@ -124,9 +145,9 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
 
 
 def test_anonymous_memory_can_be_inherited_by_descriptor():
-    ring = Inbox.create(None, 4_096)
+    ring = InterProcessQueue.create(None, 4_096)
     ring.push(0, b"", 0, b"hello")
-    inbox = Inbox.from_arena(Arena.inherit(ring.arena.descriptor, "ring"))
+    inbox = InterProcessQueue.from_shared_memory(Arena.inherit(ring.arena.descriptor, "ring"))
     assert [data for _, _, _, data in inbox.pop_batch(9)] == [b"hello"]
 
 

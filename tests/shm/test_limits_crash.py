@@ -25,11 +25,11 @@ from proxy.shm.flood_sources import (
     VERDICT_SOURCE_OVER_LIMIT,
     FloodSourceTable,
 )
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import PIPE_TABLE_FULL, REQUEST_ADMITTED, RateLimitTable
 from tests.support.shm.processes import crash_points, killed_at, spawn, sum_in_parallel, wait
 
-TIMING = RateLimitTiming(
+TIMING = RateLimitIntervals(
     counting_interval_ms=1_000,
     window_size_ms=1_000,
     time_slot_length_ms=100,
@@ -52,7 +52,7 @@ def count_admitted(pipes: RateLimitTable, name: bytes, limit: int, algorithm: in
 def assert_consistent(pipes: RateLimitTable) -> bool:
     """Assert that names, entries and the count agree after the lock has been taken once."""
     names = [pipe.name for pipe in rate_limit_admin.list_pipes(pipes, NOW)]
-    assert len(set(names)) == len(names) == pipes.pipe_count
+    assert len(set(names)) == len(names) == pipes.limiter_count
     assert all(pipes.find_pipe_offset(name) for name in names)
     return True
 
@@ -118,13 +118,13 @@ def test_crash_during_pipe_expiry_and_again_during_repair():
                 == REQUEST_ADMITTED
             )
             assert assert_consistent(pipes)
-            assert pipes.pipe_count == 1
+            assert pipes.limiter_count == 1
 
 
 def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
     for kill in crash_points(3):
         pipes = make()
-        pipes.find_or_create_pipe(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
+        pipes.find_or_create_limiter(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
         reports: list[Callable[[], object]] = [
             lambda pipes=pipes: rate_limit_admin.store_peer_request_count(
                 pipes, b"p", 2, 1, 3, NOW
@@ -135,7 +135,7 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
         ]
         reports[0]()
         kill(reports[1])
-        dump = rate_limit_admin.dump_pipe(pipes, b"p", NOW)
+        dump = rate_limit_admin.dump_rate_limiter(pipes, b"p", NOW)
         assert dump is not None
         assert dump.counts_by_peer.get(2, 0) in (0, 3, 7)
         reports[1]()
@@ -170,7 +170,9 @@ LIMIT = 100
 WINDOW_MS = 300
 SLOT_MS = 20
 RUN_MS = 4 * WINDOW_MS
-FAST_TIMING = RateLimitTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval_not_second=True)
+FAST_TIMING = RateLimitIntervals(
+    WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval_not_second=True
+)
 
 
 START_MS = 1_000 * WINDOW_MS

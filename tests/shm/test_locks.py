@@ -9,7 +9,8 @@ import pytest
 from proxy.errors import LockTimeout, ShmError, ShmUnavailable
 from proxy.shm import layout
 from proxy.shm.arena import LOCKED, OWNER_DIED, Arena
-from proxy.shm.inbox import NORMAL_LOCK_TIMEOUT_NS, STUCK_LOCK_TIMEOUT_NS, Inbox
+from proxy.shm.database_table_cache import SharedDatabaseTableCache
+from proxy.shm.inbox import NORMAL_LOCK_TIMEOUT_NS, STUCK_LOCK_TIMEOUT_NS, InterProcessQueue
 from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.repair import (
@@ -17,7 +18,6 @@ from proxy.shm.repair import (
     reclaim_leaked_slots,
     recover_abandoned_locks,
 )
-from proxy.shm.shared_row_lists import SharedRowLists
 from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
 
 LOCK_OFFSET = 4096
@@ -61,13 +61,13 @@ def test_unlocking_a_lock_that_is_not_held_raises(arena):
 def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
     table.arena.lock_wait_ns = 2_000_000
     assert table.commit(b"alice", 0, b"one", 1, 1)
-    commit_stamp = table.read_with_commit_stamp(b"alice")[1]
+    cas_token = table.read_with_cas_token(b"alice")[1]
     stripe = table.hash_key(b"alice") & table.lock_stripe_mask
     pid = spawn_stopped(lambda: table.lock_stripe(stripe))
     try:
         with pytest.raises(LockTimeout, match="held for too long"):
-            table.commit(b"alice", commit_stamp, b"two", 1, 1)
-        assert table.read_with_commit_stamp(b"alice")[0] == b"one"
+            table.commit(b"alice", cas_token, b"two", 1, 1)
+        assert table.read_with_cas_token(b"alice")[0] == b"one"
         assert table.scan(0, 1000)[0] == [(b"alice", b"one")]
         for number in range(20):
             key = b"k%d" % number
@@ -76,24 +76,27 @@ def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
         assert reclaim_leaked_slots(table) == 0
     finally:
         end(pid)
-    assert table.commit(b"alice", commit_stamp, b"two", 1, 1)
-    assert table.recovered_abandoned_lock_count == 1
+    assert table.commit(b"alice", cas_token, b"two", 1, 1)
+    assert table.lock_recovery_count == 1
     assert check_hash_table_consistency(table).ok
 
 
 def test_locks_of_dead_processes_are_recovered_and_counted(table):
     assert recover_abandoned_locks(table) == 0
-    lock_actions = (lambda: table.lock_stripe(3)), (lambda: table.slabs.lock_free_list(0, 1))
+    lock_actions = (
+        (lambda: table.lock_stripe(3)),
+        (lambda: table.slabs.acquire_free_list_lock(0, 1)),
+    )
     for number, hold in enumerate(lock_actions, 1):
         assert run(hold) == 0
         reclaim_leaked_slots(table, 1)
-        assert (table.recovered_abandoned_lock_count, recover_abandoned_locks(table)) == (number, 0)
+        assert (table.lock_recovery_count, recover_abandoned_locks(table)) == (number, 0)
     (key,) = colliding_keys(table, 1)  # also recovered by a process that frees a slot
     assert table.commit(key, 0, b"v", 1, 1)
     assert run(lock_actions[1]) == 0
-    assert table.commit(key, table.stamp_of_last_written_record, None, 0, 0)
+    assert table.commit(key, table.cas_token_of_last_written_record, None, 0, 0)
     assert (
-        table.recovered_abandoned_lock_count,
+        table.lock_recovery_count,
         check_hash_table_consistency(table).leaked_slots,
     ) == (3, 0)
 
@@ -105,7 +108,7 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
         for stripe in stripes:
             table.lock_stripe(stripe)
         for free_list in lists:
-            slabs.lock_free_list(*free_list)
+            slabs.acquire_free_list_lock(*free_list)
             # its first slot
             table.arena.put_u32(slabs.free_list_lock_offset(*free_list) + layout.LOCK_BYTES, 0)
 
@@ -117,7 +120,7 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
     finally:
         end(pid)
     report = check_hash_table_consistency(table)
-    assert (report.free_slots + report.record_count, table.recovered_abandoned_lock_count) == (
+    assert (report.free_slots + report.record_count, table.lock_recovery_count) == (
         report.total_slots,
         6,
     )
@@ -132,7 +135,7 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
             lambda it: it.record_use(7, 1, 1, 1, 1) == 0,
         ),
         (
-            lambda path: SharedRowLists.create(path, 1, 99),
+            lambda path: SharedDatabaseTableCache.create(path, 1, 99),
             lambda it: it.publish_rows(0, []) is None,
         ),
     ],
@@ -155,14 +158,14 @@ def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
     table.arena.lock_wait_ns = 2_000_000
     for number in range(40):
         assert table.commit(b"k%d" % number, 0, b"v", 1, 1)
-    pid = spawn_stopped(lambda: table.slabs.lock_free_list(0, 1))
+    pid = spawn_stopped(lambda: table.slabs.acquire_free_list_lock(0, 1))
     try:
         for number in range(40):
             key = b"k%d" % number
-            assert table.commit(key, table.read_with_commit_stamp(key)[1], b"w", 1, 1)
+            assert table.commit(key, table.read_with_cas_token(key)[1], b"w", 1, 1)
             assert table.commit(b"n%d" % number, 0, b"v", 1, 1)
             assert table.commit(
-                b"n%d" % number, table.read_with_commit_stamp(b"n%d" % number)[1], None, 1, 1
+                b"n%d" % number, table.read_with_cas_token(b"n%d" % number)[1], None, 1, 1
             )
         assert reclaim_leaked_slots(table, 1_000_000) == 0
     finally:
@@ -173,11 +176,11 @@ def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
     assert 0 < leaked < 40
     assert reclaim_leaked_slots(table, 1_000_000) == leaked
     assert check_hash_table_consistency(table).leaked_slots == 0
-    assert table.recovered_slot_count == leaked
+    assert table.reclaimed_leaked_slot_count == leaked
 
 
 def test_stopped_producer_blocks_the_inbox_but_a_dead_one_does_not():
-    inbox = Inbox.create(size=4096)
+    inbox = InterProcessQueue.create(size=4096)
     pid = spawn_stopped(lambda: inbox.arena.lock(layout.HEADER_BYTES))
     assert not inbox.push(1, b"a", 1, b"x")
     assert inbox.arena.lock_wait_ns == STUCK_LOCK_TIMEOUT_NS, "further pushes fail quickly"

@@ -117,7 +117,7 @@ def test_nonce_older_than_the_table_counts_as_used():
 @pytest.mark.parametrize("back_s", [1, 30, 3_600])
 def test_clock_set_back_to_before_the_table_does_not_block_authentication(back_s):
     table, now = NonceTable.create(None, 1, LIFETIME_MS, NOW_MS), NOW - back_s
-    other = NonceTable.from_arena(table.arena)
+    other = NonceTable.from_shared_memory(table.arena)
     assert table.record_use(1, now * 1000, 1, 1, now) == NONCE_ACCEPTED
     assert table.record_use(1, now * 1000, 1, 2, now) == NONCE_REPLAYED
     assert other.record_use(2, now * 1000, 1, 1, now + 1) == NONCE_ACCEPTED
@@ -128,7 +128,7 @@ def test_clock_set_back_to_before_the_table_does_not_block_authentication(back_s
 @pytest.mark.parametrize(("back_s", "verdict"), [(12, NONCE_TOO_OLD), (14, NONCE_ACCEPTED)])
 def test_clock_set_back_blocks_a_full_set_for_at_most_twelve_seconds(used, back_s, verdict):
     table, now = NonceTable.create(None, 1, LIFETIME_MS, 0), NOW - back_s
-    other = NonceTable.from_arena(table.arena)
+    other = NonceTable.from_shared_memory(table.arena)
     for number in range(used):
         table.record_use(number + 100, NOW_MS - used + number, 1, 1, NOW)
     for twin, expected in ((1, verdict), (2, verdict or NONCE_REPLAYED)):

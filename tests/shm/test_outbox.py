@@ -7,7 +7,7 @@ import os
 import pytest
 
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.event_ring import bucket_for_search_key
+from proxy.shm.event_ring import search_index_bucket
 from proxy.shm.outbox import EventOutbox
 from tests.support.shm.processes import crash_points
 
@@ -23,7 +23,7 @@ def numbers(outbox: EventOutbox, limit: int = 100_000) -> list[int]:
 def test_events_stay_queued_in_order_until_accepted():
     outbox = EventOutbox.create(None, MIN_FILE_BYTES)
     assert [add(outbox, number) for number in (55, 68, 55, 9)] == [True, True, False, True]
-    assert bucket_for_search_key(b"%032x" % 55) == bucket_for_search_key(b"%032x" % 68)
+    assert search_index_bucket(b"%032x" % 55) == search_index_bucket(b"%032x" % 68)
     assert [(event.sequence_number, int(event.id, 16)) for event in outbox.pending_events(2)] == [
         (1, 55),
         (2, 68),
@@ -65,7 +65,7 @@ def test_larger_outbox_continues_from_the_old_one(tmp_path, accepted, is_found_a
     before, path = EventOutbox.create(None, MIN_FILE_BYTES), str(tmp_path / "outbox")
     for number in range(1, 4):
         add(before, number)
-    before.last_delivered_sequence, before.events_queued_until_ms = accepted, 77
+    before.last_delivered_sequence, before.queueing_watermark_ms = accepted, 77
     EventOutbox.create(path, 2 * MIN_FILE_BYTES).close()
     larger = EventOutbox.open_exclusive(path)
     larger.copy_from(before)
@@ -73,7 +73,7 @@ def test_larger_outbox_continues_from_the_old_one(tmp_path, accepted, is_found_a
         if is_found_again:
             larger.close()
             larger = EventOutbox.open_exclusive(path)
-        assert (larger.last_delivered_sequence, larger.events_queued_until_ms) == (accepted, 77)
+        assert (larger.last_delivered_sequence, larger.queueing_watermark_ms) == (accepted, 77)
         assert add(larger, number)
         assert numbers(larger) == [*range(accepted + 1, number + 1)]
         assert larger.pending_event_count == number - accepted

@@ -10,7 +10,7 @@ from proxy.limits.algorithms import (
     ALGORITHM_TAILDROP,
 )
 from proxy.shm import rate_limit_admin, rate_limit_layout
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import (
     PIPE_TABLE_FULL,
     REQUEST_ADMITTED,
@@ -19,7 +19,7 @@ from proxy.shm.rate_limit_table import (
 )
 from tests.support.shm.processes import end, spawn_stopped
 
-TIMING = RateLimitTiming(
+TIMING = RateLimitIntervals(
     counting_interval_ms=1_000,
     window_size_ms=1_000,
     time_slot_length_ms=100,
@@ -28,7 +28,7 @@ TIMING = RateLimitTiming(
 START = 1_000_000
 
 
-def make(capacity: int = 8, timing: RateLimitTiming = TIMING) -> RateLimitTable:
+def make(capacity: int = 8, timing: RateLimitIntervals = TIMING) -> RateLimitTable:
     return RateLimitTable.create(None, capacity, timing, seed=7)
 
 
@@ -80,7 +80,7 @@ def test_table_with_all_tags_used_by_an_earlier_version_recovers():
 def test_per_second_limit_is_independent_of_the_slot_period(slot_period):
     """A one-hour window needs 15 s slots, which must not affect a gateway's CPS limit."""
     pipes = make(
-        timing=RateLimitTiming(window_size_ms=200 * slot_period, time_slot_length_ms=slot_period)
+        timing=RateLimitIntervals(window_size_ms=200 * slot_period, time_slot_length_ms=slot_period)
     )
     passed = [
         sum(
@@ -106,7 +106,7 @@ def test_limit_applies_after_slot_numbers_wrap_around(algorithm):
 
 def test_a_pipe_counts_beyond_sixteen_bits():
     pipes = make()
-    entry = pipes.find_or_create_pipe(b"p", 1, ALGORITHM_TAILDROP, START)
+    entry = pipes.find_or_create_limiter(b"p", 1, ALGORITHM_TAILDROP, START)
     pipes.arena.put_u64(
         entry + rate_limit_layout.ADMITTED_REQUEST_COUNTS_OFFSET, START // 1_000 << 32 | 69_999
     )
@@ -127,7 +127,10 @@ def test_pipe_is_kept_and_replicated_while_its_count_is_nonzero(algorithm, last_
         assert pipes.check_request(b"p", 99, algorithm, START + ms) == REQUEST_ADMITTED
     entry, now = pipes.find_pipe_offset(b"p"), START + last_ms
     while count := pipes.recently_admitted_count(entry, algorithm, now):
-        assert (pipes.remove_idle_pipes(now), rate_limit_admin.local_pipe_counts(pipes, now)) == (
+        assert (
+            pipes.remove_idle_pipes(now),
+            rate_limit_admin.local_request_counts_by_limiter(pipes, now),
+        ) == (
             0,
             [(b"p", count)],
         )
@@ -138,9 +141,9 @@ def test_pipe_is_kept_and_replicated_while_its_count_is_nonzero(algorithm, last_
 def test_pipe_is_created_with_its_parameters_in_any_free_slot():
     pipes, later = make(4), START + 4_000_000
     for name, now in ((b"a", later), (b"b", later), (b"c", later), (b"old", START)):
-        assert pipes.find_or_create_pipe(name, 5, ALGORITHM_SLIDING_WINDOW_1S, now)
+        assert pipes.find_or_create_limiter(name, 5, ALGORITHM_SLIDING_WINDOW_1S, now)
     assert pipes.remove_idle_pipes(later) == 1
-    assert pipes.find_or_create_pipe(b"new", 7, ALGORITHM_SLOT_BASED_TAILDROP, later)
+    assert pipes.find_or_create_limiter(b"new", 7, ALGORITHM_SLOT_BASED_TAILDROP, later)
     assert rate_limit_admin.list_pipes(pipes, later)[2:] == [
         (b"c", ALGORITHM_SLIDING_WINDOW_1S, 5, 0, 0, False),
         (b"new", ALGORITHM_SLOT_BASED_TAILDROP, 7, 0, 0, False),
@@ -153,7 +156,7 @@ def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
     while not pipes.arena.u64(last_tag):  # until the last tag is in use too
         pipes, used = make(4), [next(names) for _ in range(4)]
         for name in used:
-            pipes.find_or_create_pipe(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
+            pipes.find_or_create_limiter(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
     later = START + 4_000_000
     pid = spawn_stopped(lambda: pipes.arena.lock(rate_limit_layout.LOCK_OFFSET))
     try:
@@ -164,13 +167,13 @@ def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
         assert (results, pipes.remove_idle_pipes(later)) == ([REQUEST_ADMITTED, PIPE_TABLE_FULL], 0)
     finally:
         end(pid)
-    assert (pipes.remove_idle_pipes(START), pipes.pipe_count) == (0, 4)
-    assert (pipes.remove_idle_pipes(later), pipes.pipe_count) == (3, 1)
+    assert (pipes.remove_idle_pipes(START), pipes.limiter_count) == (0, 4)
+    assert (pipes.remove_idle_pipes(later), pipes.limiter_count) == (3, 1)
 
 
 def test_entry_without_a_tag_is_freed_by_repair():
     pipes = make(1)
-    pipes.find_or_create_pipe(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
+    pipes.find_or_create_limiter(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
     for at in range(rate_limit_layout.HASH_INDEX_OFFSET, pipes.entries_offset, 8):
         if pipes.arena.u64(at):
             pipes.arena.put_u32(at, 999_999)  # no such entry

@@ -23,7 +23,7 @@ from proxy.limits.algorithms import (
 from proxy.limits.pid_controller import PidGains
 from proxy.shm import layout, rate_limit_admin, rate_limit_layout
 from proxy.shm.arena import Arena
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import (
     PIPE_TABLE_FULL,
     REQUEST_ADMITTED,
@@ -31,7 +31,7 @@ from proxy.shm.rate_limit_table import (
     RateLimitTable,
 )
 
-TIMING = RateLimitTiming(
+TIMING = RateLimitIntervals(
     counting_interval_ms=1_000,
     window_size_ms=1_000,
     time_slot_length_ms=100,
@@ -41,7 +41,7 @@ START = 1_000_000
 STEPS = st.lists(st.integers(0, 400), min_size=1, max_size=150)  # ms between two checks
 
 
-def make(capacity: int = 8, timing: RateLimitTiming = TIMING) -> RateLimitTable:
+def make(capacity: int = 8, timing: RateLimitIntervals = TIMING) -> RateLimitTable:
     return RateLimitTable.create(None, capacity, timing, seed=7)
 
 
@@ -137,7 +137,7 @@ def test_red_spreads_admitted_requests_evenly():
 
 
 def test_limit_is_per_second_by_default():
-    pipes = make(timing=RateLimitTiming())
+    pipes = make(timing=RateLimitIntervals())
     for algorithm, admitted in (
         (ALGORITHM_TAILDROP, 30),
         (ALGORITHM_RED, 30),
@@ -145,7 +145,7 @@ def test_limit_is_per_second_by_default():
     ):
         name = b"%d" % algorithm
         assert sum(pipes.check_request(name, 3, algorithm, START) for _ in range(40)) == admitted
-    assert pipes.max_requests_per_interval(bounds.MAX_RATE_LIMIT_REQUEST_COUNT) == 2**32 - 1, (
+    assert pipes.scale_limit_to_interval(bounds.MAX_RATE_LIMIT_REQUEST_COUNT) == 2**32 - 1, (
         "capped at the largest counter value"
     )
 
@@ -187,7 +187,7 @@ def test_feedback_algorithm_rejects_at_the_given_drop_rate():
     assert 740 <= passed <= 760
     assert pipes.check_request(b"p", 50, ALGORITHM_CPU_FEEDBACK, START + 9_000) == REQUEST_ADMITTED
     rate_limit_admin.set_drop_rate(pipes, b"unknown", 2_500)
-    assert pipes.pipe_count == 1
+    assert pipes.limiter_count == 1
 
 
 def test_limit_and_algorithm_may_change_between_two_checks():
@@ -213,7 +213,9 @@ def test_limit_and_algorithm_may_change_between_two_checks():
 
 def test_idle_pipe_is_evicted_without_losing_counts():
     pipes = make(capacity=8)
-    assert rate_limit_admin.declare_pipe(pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
+    assert rate_limit_admin.create_configured_rate_limiter(
+        pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0
+    )
     for number in range(7):
         pipes.check_request(b"p%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
         rate_limit_admin.set_drop_rate(pipes, b"p%d" % number, 2_500)
@@ -221,7 +223,7 @@ def test_idle_pipe_is_evicted_without_losing_counts():
         pipes.check_request(b"too early", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 2_900)
         == PIPE_TABLE_FULL
     )
-    assert pipes.pipe_count == 8
+    assert pipes.limiter_count == 8
     later = START + 4_000
     pipes.check_request(b"p3", 1, ALGORITHM_SLOT_BASED_TAILDROP, later)
     for number in range(6):
@@ -247,7 +249,7 @@ def test_idle_pipe_is_evicted_without_losing_counts():
 def test_large_table_is_searched_for_a_free_slot_incrementally():
     pipes = make(capacity=129)
     for number in range(128):
-        assert rate_limit_admin.declare_pipe(
+        assert rate_limit_admin.create_configured_rate_limiter(
             pipes, b"%d" % number, 5, ALGORITHM_SLOT_BASED_TAILDROP, 0
         )
     assert pipes.check_request(b"old", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_ADMITTED
@@ -256,11 +258,11 @@ def test_large_table_is_searched_for_a_free_slot_incrementally():
         for _ in range(3)
     ]
     assert results == [PIPE_TABLE_FULL, PIPE_TABLE_FULL, REQUEST_ADMITTED]
-    assert not rate_limit_admin.declare_pipe(
+    assert not rate_limit_admin.create_configured_rate_limiter(
         pipes, b"one more", 5, ALGORITHM_SLOT_BASED_TAILDROP, START + 9_000
     )
     rate_limit_admin.set_drop_rate(pipes, b"one more", 2_500)
-    assert RateLimitTable.from_arena(pipes.arena).pipe_count == 129
+    assert RateLimitTable.from_shared_memory(pipes.arena).limiter_count == 129
 
 
 @pytest.mark.parametrize(
@@ -279,7 +281,9 @@ def test_admissions_with_a_later_timestamp_still_count(algorithm, later):
 
 def test_unused_pipes_expire():
     pipes = make()
-    rate_limit_admin.declare_pipe(pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
+    rate_limit_admin.create_configured_rate_limiter(
+        pipes, b"declared", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0
+    )
     for number in range(6):
         pipes.check_request(b"p%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
     pipes.check_request(b"p0", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 3_000_000)
@@ -307,11 +311,11 @@ def test_pipe_table_behaves_like_a_dict(steps):
         assert verdict == REQUEST_ADMITTED or fresh >= 16
         if verdict == REQUEST_ADMITTED:
             used[name] = now
-        assert pipes.pipe_count == len(pipes.all_pipe_offsets()) <= 16
+        assert pipes.limiter_count == len(pipes.all_limiter_offsets()) <= 16
         if wait > 8_000:
             pipes.remove_idle_pipes(now + 4_000_000)
             used.clear()
-            assert pipes.pipe_count == 0
+            assert pipes.limiter_count == 0
 
 
 def test_long_name_is_stored_as_prefix_and_hash():
@@ -354,7 +358,7 @@ def test_corrupt_pipe_count_does_not_underflow():
     pipes.arena.put_u32(rate_limit_layout.PIPE_COUNT_OFFSET, 0)
     later = START + 9_000_000
     assert pipes.remove_idle_pipes(later) == 2
-    assert pipes.pipe_count == 0
+    assert pipes.limiter_count == 0
     assert [
         pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, later) for name in (b"r", b"s")
     ] == [REQUEST_ADMITTED] * 2
@@ -364,7 +368,7 @@ def test_file_layout_matches_released_versions():
     """Otherwise an upgrade would reject the files and start with empty ones."""
     table = (100_000, 131_072, 1_024, 906, 4_096, 69_632, 603_392, 79_104, 610_304, 600)
     assert layout.compute_table_layout(100_000, 600) == ((*table, *(0,) * 6), 59_985_920)
-    assert rate_limit_layout.compute_rate_limit_file_layout(1_000, RateLimitTiming()) == (
+    assert rate_limit_layout.compute_rate_limit_file_layout(1_000, RateLimitIntervals()) == (
         1_000,
         2_048,
         20_544,
@@ -374,11 +378,14 @@ def test_file_layout_matches_released_versions():
 
 
 def test_pipes_survive_reopening_the_file(tmp_path):
-    path, timing = str(tmp_path / "limits.table"), RateLimitTiming(2_000, 1_000, 100, False, 90_000)
+    path, timing = (
+        str(tmp_path / "limits.table"),
+        RateLimitIntervals(2_000, 1_000, 100, False, 90_000),
+    )
     pipes = RateLimitTable.create(path, 8, timing, seed=7)
     pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START)
     pipes.arena.close()
-    again = RateLimitTable.from_arena(Arena.open_exclusive(path))
+    again = RateLimitTable.from_shared_memory(Arena.open_exclusive(path))
     assert again.timing_settings == timing
     assert again.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == REQUEST_REJECTED
 
@@ -394,7 +401,7 @@ def test_per_second_allowance_returns_gradually_within_a_slot():
         for ms in (0, 999, 1_000, 1_050, 1_099)
     ]
     assert passed == [5, 0, 0, 2, 2]
-    uneven = make(timing=RateLimitTiming(window_size_ms=3_000, time_slot_length_ms=150))
+    uneven = make(timing=RateLimitIntervals(window_size_ms=3_000, time_slot_length_ms=150))
     assert (
         sum(
             uneven.check_request(b"p", 9, ALGORITHM_SLIDING_WINDOW_1S, 3_000 + ms)
@@ -407,7 +414,7 @@ def test_per_second_allowance_returns_gradually_within_a_slot():
 def test_redeclared_pipe_uses_the_latest_parameters():
     pipes = make()
     for limit, algorithm in ((5, ALGORITHM_SLOT_BASED_TAILDROP), (7, ALGORITHM_RED)):
-        assert rate_limit_admin.declare_pipe(pipes, b"p", limit, algorithm, START)
+        assert rate_limit_admin.create_configured_rate_limiter(pipes, b"p", limit, algorithm, START)
         assert rate_limit_admin.list_pipes(pipes, START) == [(b"p", algorithm, limit, 0, 0, True)]
         assert rate_limit_admin.list_pipes(pipes, START, ALGORITHM_TAILDROP) == []
 
@@ -420,7 +427,7 @@ def test_dump_lists_the_window_slot_by_slot():
                 pipes.check_request(b"p", 99, ALGORITHM_SLOT_BASED_TAILDROP, START - ago)
                 == REQUEST_ADMITTED
             )
-    dump = rate_limit_admin.dump_pipe(pipes, b"p", START)
+    dump = rate_limit_admin.dump_rate_limiter(pipes, b"p", START)
     assert dump is not None
     assert dump.request_counts_by_time_slot == [2, *[0] * 7, 3, 4]
 
@@ -429,11 +436,11 @@ def test_invalid_table_parameters_are_rejected():
     with pytest.raises(ShmError):
         make(capacity=0)
     for slots in (1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS):
-        make(timing=RateLimitTiming(window_size_ms=slots, time_slot_length_ms=1))
+        make(timing=RateLimitIntervals(window_size_ms=slots, time_slot_length_ms=1))
     for timing in (
-        RateLimitTiming(1, 0, 1),
-        RateLimitTiming(1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS + 1, 1),
-        RateLimitTiming(0),
+        RateLimitIntervals(1, 0, 1),
+        RateLimitIntervals(1, bounds.MAX_RATE_LIMIT_WINDOW_SLOTS + 1, 1),
+        RateLimitIntervals(0),
     ):
         with pytest.raises(ShmError):
             make(timing=timing)
@@ -448,9 +455,9 @@ def test_reset_clears_the_count_of_a_pipe():
     ):
         assert pipes.check_request(name, 1, algorithm, START) == REQUEST_ADMITTED
         assert pipes.check_request(name, 1, algorithm, START) == REQUEST_REJECTED
-        assert rate_limit_admin.reset_pipe(pipes, name)
+        assert rate_limit_admin.reset_rate_limiter(pipes, name)
         assert pipes.check_request(name, 1, algorithm, START) == REQUEST_ADMITTED
-    assert not rate_limit_admin.reset_pipe(pipes, b"unknown")
+    assert not rate_limit_admin.reset_rate_limiter(pipes, b"unknown")
 
 
 def test_gains_keep_their_sign_and_fraction():
@@ -473,7 +480,7 @@ def test_algorithms_are_looked_up_by_name():
 
 
 def accept(pipes: RateLimitTable, node: int, count: int, now: int, incarnation: int = 1) -> bool:
-    pipes.find_or_create_pipe(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
+    pipes.find_or_create_limiter(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
     return rate_limit_admin.store_peer_request_count(pipes, b"p", node, incarnation, count, now)
 
 
@@ -487,7 +494,7 @@ def test_peer_counts_count_against_the_limit(algorithm):
     assert sum(pipes.check_request(b"p", 10, algorithm, START) for _ in range(20)) == 5
     assert accept(pipes, 2, 5, START)  # counts are absolute, so this replaces the 4
     assert pipes.check_request(b"p", 10, algorithm, START) == REQUEST_REJECTED
-    dump = rate_limit_admin.dump_pipe(pipes, b"p", START)
+    dump = rate_limit_admin.dump_rate_limiter(pipes, b"p", START)
     assert dump is not None
     assert (dump.snapshot.admitted_count, dump.counts_by_peer) == (5, {2: 5, 3: 1})
     assert dump.request_counts_by_time_slot == (
@@ -509,7 +516,7 @@ def test_a_silent_node_is_forgotten_after_ten_seconds():
         pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START + 10_100)
         == REQUEST_ADMITTED
     )
-    dump = rate_limit_admin.dump_pipe(pipes, b"p", START + 10_100)
+    dump = rate_limit_admin.dump_rate_limiter(pipes, b"p", START + 10_100)
     assert dump is not None
     assert dump.counts_by_peer == {}
 
@@ -545,7 +552,7 @@ def test_ninth_peer_is_rejected_until_another_times_out():
         assert accept(pipes, node, 1, START + node * 100, incarnation=5)
     assert not accept(pipes, 99, 1, START + 1_000)
     assert accept(pipes, 99, 1 << 32, START + 10_400)  # node 2 has been silent for too long
-    dump = rate_limit_admin.dump_pipe(pipes, b"p", START + 10_400)
+    dump = rate_limit_admin.dump_rate_limiter(pipes, b"p", START + 10_400)
     assert dump is not None
     assert dump.counts_by_peer == dict.fromkeys(range(4, 10), 1) | {99: 0xFFFF_FFFF}
 
@@ -556,21 +563,26 @@ def test_own_counts_are_absolute_and_exclude_peers():
     for _ in range(3):
         pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START)
         pipes.check_request(b"t", 10, ALGORITHM_TAILDROP, START)
-    assert sorted(rate_limit_admin.local_pipe_counts(pipes, START)) == [(b"p", 3), (b"t", 3)]
-    assert rate_limit_admin.local_pipe_counts(pipes, START + 2_500) == []
+    assert sorted(rate_limit_admin.local_request_counts_by_limiter(pipes, START)) == [
+        (b"p", 3),
+        (b"t", 3),
+    ]
+    assert rate_limit_admin.local_request_counts_by_limiter(pipes, START + 2_500) == []
     pipes = make(timing=TIMING._replace(window_size_ms=9_000))
     pipes.check_request(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, START)
-    assert rate_limit_admin.local_pipe_counts(pipes, START + 8_900) == [(b"p", 1)], (
+    assert rate_limit_admin.local_request_counts_by_limiter(pipes, START + 8_900) == [(b"p", 1)], (
         "the count is kept for the longer window"
     )
 
 
 def test_idle_pipe_is_not_listed_as_busy():
     pipes = make()
-    rate_limit_admin.declare_pipe(pipes, b"quiet", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
+    rate_limit_admin.create_configured_rate_limiter(
+        pipes, b"quiet", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0
+    )
     pipes.check_request(b"busy", 5, ALGORITHM_SLOT_BASED_TAILDROP, START)
-    assert pipes.active_pipe_offsets(START) == [pipes.find_pipe_offset(b"busy")]
-    assert pipes.active_pipe_offsets(START + 60_000) == []
+    assert pipes.active_limiter_offsets(START) == [pipes.find_pipe_offset(b"busy")]
+    assert pipes.active_limiter_offsets(START + 60_000) == []
 
 
 def test_long_name_is_shortened_identically_on_every_node():
@@ -578,10 +590,10 @@ def test_long_name_is_shortened_identically_on_every_node():
     name = b"caller:" + b"x" * 200
     for pipes in (one, other):
         pipes.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, START)
-    assert rate_limit_admin.local_pipe_counts(one, START) == rate_limit_admin.local_pipe_counts(
-        other, START
-    )
-    [(reported_name, _)] = rate_limit_admin.local_pipe_counts(one, START)
+    assert rate_limit_admin.local_request_counts_by_limiter(
+        one, START
+    ) == rate_limit_admin.local_request_counts_by_limiter(other, START)
+    [(reported_name, _)] = rate_limit_admin.local_request_counts_by_limiter(one, START)
     assert reported_name == name[:47] + b"~7a5f6d06de678ce3", (
         "released versions shorten it the same way"
     )
@@ -592,4 +604,4 @@ def test_long_name_is_shortened_identically_on_every_node():
 def test_peer_count_does_not_create_a_pipe():
     pipes = make()
     assert not rate_limit_admin.store_peer_request_count(pipes, b"theirs", 2, 1, 1, START)
-    assert pipes.pipe_count == 0
+    assert pipes.limiter_count == 0

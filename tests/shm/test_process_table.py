@@ -17,7 +17,7 @@ from proxy.shm.gateway_table import (
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.process_table import ProcessRow, ProcessTable
-from proxy.shm.shards import ShardTable
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from tests.support.shm.processes import crash_points, run
@@ -60,12 +60,12 @@ def test_socket_drop_baseline_is_stored_for_the_next_worker():
     """The baseline is negative when the kernel's counter has restarted."""
     workers = WorkerTable.create()
     workers.init_slot(3, 1, WorkerCommand.SERVE)
-    assert workers.socket_drop_baseline(3) is None
+    assert workers.last_kernel_drop_count(3) is None
     for before in (0, 7, 1 << 40, -7):
         workers.set_socket_drop_baseline(3, before)
-        assert workers.socket_drop_baseline(3) == before
+        assert workers.last_kernel_drop_count(3) == before
     workers.init_slot(3, 2, WorkerCommand.SERVE)
-    assert workers.socket_drop_baseline(3) is None
+    assert workers.last_kernel_drop_count(3) is None
 
 
 def test_reused_worker_slot_has_no_state_of_the_previous_worker():
@@ -73,23 +73,26 @@ def test_reused_worker_slot_has_no_state_of_the_previous_worker():
     workers.init_slot(3, 1, WorkerCommand.SERVE)
     workers.report_phase(3, WorkerPhase.DRAINING, active_calls=90_000)
     assert (workers.lifecycle_phase(3), workers.active_calls(3)) == (WorkerPhase.DRAINING, 90_000)
-    workers.set_listeners_kept_while_draining(3, 1 << 63 | 1)
-    assert workers.listeners_kept_while_draining(3) == 1 << 63 | 1
-    assert [version := workers.increment_commands_version() for _ in range(300)] == [*range(1, 301)]
+    workers.set_listeners_of_draining_worker(3, 1 << 63 | 1)
+    assert workers.listener_mask_of_draining_worker(3) == 1 << 63 | 1
+    assert [version := workers.increment_command_number() for _ in range(300)] == [*range(1, 301)]
     workers.init_slot(3, 2, WorkerCommand.INITIALIZE)
-    assert (workers.generation(3), workers.get_command(3)) == (2, WorkerCommand.INITIALIZE)
-    assert (workers.lifecycle_phase(3), workers.acked_commands_version(3)) == (
+    assert (workers.generation(3), workers.get_supervisor_command(3)) == (
+        2,
+        WorkerCommand.INITIALIZE,
+    )
+    assert (workers.lifecycle_phase(3), workers.last_acknowledged_command_number(3)) == (
         WorkerPhase.BEGINNING,
         version,
     )
-    assert (workers.active_calls(3), workers.listeners_kept_while_draining(3)) == (0, 0)
+    assert (workers.active_calls(3), workers.listener_mask_of_draining_worker(3)) == (0, 0)
 
 
 def test_serving_and_draining_workers_are_listed():
     workers = WorkerTable.create()
     for index, command in enumerate(WorkerCommand):
         workers.init_slot(index, 1, command)
-    workers.increment_commands_version()
+    workers.increment_command_number()
     serving = [
         WorkerCommand.SERVE,
         WorkerCommand.DRAIN,
@@ -99,11 +102,11 @@ def test_serving_and_draining_workers_are_listed():
     assert workers.active_slots() == serving
     assert workers.draining_slots() == [WorkerCommand.DRAIN]
     workers.set_command(WorkerCommand.DRAIN, WorkerCommand.NO_WORKER)
-    workers.increment_commands_version()
+    workers.increment_command_number()
     assert (len(workers.active_slots()), workers.draining_slots()) == (3, [])
     workers.arena.put_u32(layout.HEADER_BYTES, 0xFFFF_FFFF)  # the version
     workers.init_slot(MAX_WORKER_SLOTS - 1, 1, WorkerCommand.DRAIN)
-    assert (workers.increment_commands_version(), workers.draining_slots()) == (
+    assert (workers.increment_command_number(), workers.draining_slots()) == (
         0,
         [MAX_WORKER_SLOTS - 1],
     )
@@ -173,7 +176,7 @@ def test_counters_continue_in_an_extension_file():
     assert [counters.get(column) for column in (1, 3)] == [2, 4]
     for column in (2, 3):
         slots.reset_counter(column)
-    assert (slots.counter_totals(), slots.counter_count_in_all_files) == ([1, 3, 0, 0, 9], 5)
+    assert (slots.counter_totals(), slots.counters_per_process) == ([1, 3, 0, 0, 9], 5)
     with pytest.raises(ShmError):
         counters.add(5)
     extension.extra_counters_table = ProcessTable.create(None, 4, 1)  # after one more upgrade
@@ -244,7 +247,7 @@ def test_process_table_survives_reattaching(tmp_path):
 
 def test_shards_are_spread_evenly_over_the_workers():
     """This also holds for replacement workers; an earlier copy is not affected."""
-    shards = ShardTable.create(None, 2)
+    shards = CallIdToWorkerMap.create(None, 2)
     before = shards.copy()
     for workers in ([0], [0, 1, 2], [5, 9, 70], [*range(64)]):
         shards.distribute_shards(workers)
@@ -257,13 +260,13 @@ def test_shards_are_spread_evenly_over_the_workers():
 
 def test_moved_shard_survives_reopening_the_file(tmp_path):
     path = str(tmp_path / "shards")
-    shards = ShardTable.create(path, 2)
+    shards = CallIdToWorkerMap.create(path, 2)
     shards.assign_shard(7, 1000)
     for shard in (-1, 1024):
         with pytest.raises(ShmError, match=f"no shard {shard}"):
             shards.assign_shard(shard, 0)
     shards.arena.close()
-    again = ShardTable.from_arena(Arena.open_exclusive(path))
+    again = CallIdToWorkerMap.from_shared_memory(Arena.open_exclusive(path))
     assert (again.owning_worker(7), again.owning_worker(1031)) == (1000, 1000)
 
 
@@ -276,13 +279,13 @@ HIGHEST = 2**63 - 1
 def tag_state(page: SharedClusterState, tag: bytes) -> tuple[object, ...]:
     """Return the full state of a sharing tag, including whose contacts node 3 acts for."""
     responsibilities = (
-        page.is_active_for_tag(tag),
-        page.is_responsible_for_record(tag, 3),
-        page.is_responsible_for_record(tag, 1),
+        page.is_sharing_tag_active_here(tag),
+        page.is_this_node_responsible(tag, 3),
+        page.is_this_node_responsible(tag, 1),
     )
     return (
         page.has_sharing_tag(tag),
-        page.sharing_tag_state_version(tag),
+        page.version_of_sharing_tag(tag),
         responsibilities,
         page.expiry_cutoffs(tag),
     )
@@ -318,15 +321,15 @@ def test_tombstone_cutoff_and_incarnation_round_trip():
     page = SharedClusterState.create(None, 3)
     page.set_expiry_cutoffs(2**64 - 1, 2**63, 5)
     assert page.expiry_cutoffs() == (3, 5, 2**64 - 1)
-    assert (page.replication_watermark(), page.clusterer_run_id()) == (2**63, 0)
-    page.set_clusterer_run_id(1_800_000_000_000)
-    assert page.clusterer_run_id() == 1_800_000_000_000
+    assert (page.replication_watermark(), page.clusterer_instance_id()) == (2**63, 0)
+    page.set_clusterer_instance_id(1_800_000_000_000)
+    assert page.clusterer_instance_id() == 1_800_000_000_000
 
 
 def test_sync_state_is_per_cluster():
     page = SharedClusterState.create(None, 1, clusters=(1, 65_535))
     page.set_synced(65_535, True)
-    assert SharedClusterState.from_arena(page.arena, 1, (), (1, 65_535)).is_synced(65_535)
+    assert SharedClusterState.from_shared_memory(page.arena, 1, (), (1, 65_535)).is_synced(65_535)
     assert not page.is_synced(1)
     assert not page.is_synced(9)
     page.set_synced(65_535, False)
@@ -343,10 +346,10 @@ def test_number_of_tags_and_clusters_is_limited():
         page.set_sharing_tag_state(tag.encode(), number + 1, active=number % 2 == 0)
     for number in clusters:
         page.set_synced(number, number % 2 == 0)
-    assert [page.sharing_tag_state_version(tag.encode()) for tag in tags] == list(
+    assert [page.version_of_sharing_tag(tag.encode()) for tag in tags] == list(
         range(1, MAX_SHARING_TAGS + 1)
     )
-    assert [page.is_active_for_tag(tag.encode()) for tag in tags] == [True, False] * (
+    assert [page.is_sharing_tag_active_here(tag.encode()) for tag in tags] == [True, False] * (
         MAX_SHARING_TAGS // 2
     )
     assert [page.is_synced(number) for number in clusters] == [False, True] * (
@@ -364,8 +367,11 @@ def test_crash_in_set_tag_leaves_the_old_or_the_new_state():
     for kill in crash_points(1):
         page.set_sharing_tag_state(b"vip", 5, active=True)
         kill(page.set_sharing_tag_state, b"vip", 6, False)
-        assert (page.sharing_tag_state_version(b"vip"), page.is_active_for_tag(b"vip")) in {
+        assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) in {
             (5, True),
             (6, False),
         }
-    assert (page.sharing_tag_state_version(b"vip"), page.is_active_for_tag(b"vip")) == (6, False)
+    assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) == (
+        6,
+        False,
+    )

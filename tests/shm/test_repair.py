@@ -14,8 +14,8 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
-from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.shards import ShardTable
+from proxy.shm.script_records import SharedKeyValueStore
+from proxy.shm.shards import CallIdToWorkerMap
 from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
 from tests.support.shm.table_records import fill, put, restarted, slot_of
 
@@ -31,7 +31,7 @@ LARGEST = len(layout.SLOT_SIZES) - 1  # the class of slots that take a whole pag
         DialogTable,
         FileBackedHashTable,
         LocationTable,
-        ScriptRecordStore,
+        SharedKeyValueStore,
     ],
 )
 def test_every_kind_of_table_can_be_checked(tmp_path, kind):
@@ -43,7 +43,7 @@ def test_every_kind_of_table_can_be_checked(tmp_path, kind):
 
 
 def test_check_rejects_a_file_that_is_not_a_record_table(tmp_path):
-    ShardTable.create(str(tmp_path / "shards"), 1)
+    CallIdToWorkerMap.create(str(tmp_path / "shards"), 1)
     with pytest.raises(ShmError, match=r"is not a \w+ file"):
         check_table_file(str(tmp_path / "shards"))
 
@@ -152,8 +152,8 @@ def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
     assert slabs.release_empty_pages() == 0
     for number in range(fill(table, bytes(65_000))):
         put(table, b"%d" % number, None)
-    assert run(lambda: slabs.lock_free_list(LARGEST, 0)) == 0
-    pid = spawn_stopped(lambda: slabs.lock_free_list(LARGEST, 1))
+    assert run(lambda: slabs.acquire_free_list_lock(LARGEST, 0)) == 0
+    pid = spawn_stopped(lambda: slabs.acquire_free_list_lock(LARGEST, 1))
     try:
         released = slabs.release_empty_pages()
     finally:
@@ -164,7 +164,7 @@ def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
     }
     assert (
         {word >> 8 & 0xFF for word in descriptors if word},
-        table.recovered_abandoned_lock_count,
+        table.lock_recovery_count,
     ) == (
         {1},
         1,

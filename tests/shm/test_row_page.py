@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.shared_row_lists import SharedRowLists, pack_rows, unpack_rows
+from proxy.shm.database_table_cache import SharedDatabaseTableCache, pack_rows, unpack_rows
 from tests.support.shm.processes import crash_points
 
 OLD: list[list[bytes | None]] = [[b"example.com", None, b"0"]]
@@ -21,16 +21,16 @@ def test_rows_round_trip_through_pack(rows):
 
 def test_a_list_is_read_as_published(tmp_path):
     path = str(tmp_path / "lists.page")
-    page = SharedRowLists.create(path, 2, 1000)
+    page = SharedDatabaseTableCache.create(path, 2, 1000)
     assert page.read_rows(0) == (0, [])
     for generation, rows in enumerate((OLD, NEW, OLD, []), 1):
         page.publish_rows(0, rows)
-        assert (page.generation(0), page.read_rows(0)) == (generation, (generation, rows))
+        assert (page.table_version(0), page.read_rows(0)) == (generation, (generation, rows))
     page.publish_rows(1, NEW)
     with pytest.raises(ShmError, match="in use"):
-        SharedRowLists.open_and_recover(path)
+        SharedDatabaseTableCache.open_and_recover(path)
     page.close()
-    again = SharedRowLists.open_and_recover(path)
+    again = SharedDatabaseTableCache.open_and_recover(path)
     assert again.read_rows(0) == (4, [])
     assert again.read_rows(1) == (1, NEW)
     for number in (-1, 3):
@@ -40,7 +40,7 @@ def test_a_list_is_read_as_published(tmp_path):
 
 
 def test_oversized_list_is_rejected_and_the_old_one_kept():
-    page = SharedRowLists.create(None, 1, 60)
+    page = SharedDatabaseTableCache.create(None, 1, 60)
     page.publish_rows(0, [[b"x" * 52]])
     with pytest.raises(ShmError, match="exceeds the limit of 64"):
         page.publish_rows(0, [[b"x" * 53]])
@@ -48,14 +48,14 @@ def test_oversized_list_is_rejected_and_the_old_one_kept():
 
 
 def test_generation_wraps_to_the_other_half_and_skips_zero():
-    page = SharedRowLists.create(None, 1, 64)
+    page = SharedDatabaseTableCache.create(None, 1, 64)
     page.arena.put_u32(4096 + 48, 0xFFFF_FFFE)
     page.publish_rows(0, OLD)
     assert page.read_rows(0) == (1, OLD)
 
 
 def test_corruption_is_detected():
-    page = SharedRowLists.create(None, 1, 64)
+    page = SharedDatabaseTableCache.create(None, 1, 64)
     page.publish_rows(0, OLD)
     at = 4096 + 64 + 80 + 16
     page.arena.put(at, bytes((page.arena.copy(at, 1)[0] ^ 1,)))
@@ -66,7 +66,7 @@ def test_corruption_is_detected():
 
 def test_crash_while_publishing_leaves_the_old_or_the_new_list():
     for kill in crash_points(5):
-        page = SharedRowLists.create(None, 1, 128)
+        page = SharedDatabaseTableCache.create(None, 1, 128)
         page.publish_rows(0, OLD)
         kill(page.publish_rows, 0, NEW)
         assert page.read_rows(0) in ((1, OLD), (2, NEW))

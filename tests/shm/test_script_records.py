@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from proxy.limits import counters as counter_ids
-from proxy.script_tables.table import ScriptTable, ScriptTableContext
+from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.repair import check_hash_table_consistency, reclaim_leaked_slots
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.versions.hlc import HybridClock
 from tests.support.shm.processes import crash_points
 
@@ -29,9 +29,9 @@ def test_crash_leaves_the_old_or_the_new_value(tmp_path, change):
     values = []
     for number, kill in enumerate(crash_points(8)):
         path = str(tmp_path / f"{number}.table")
-        records = ScriptRecordStore.create(path, 64, seed=7)
+        records = SharedKeyValueStore.create(path, 64, seed=7)
         counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
-        writer = ScriptTableContext(1, HybridClock(), lambda: NOW_MS, counters)
+        writer = KeyValueTableContext(1, HybridClock(), lambda: NOW_MS, counters)
         table = ScriptTable("x", records, 60, writer)
         table.set("k", 7)
         table.set("other", b"untouched")
@@ -42,7 +42,7 @@ def test_crash_leaves_the_old_or_the_new_value(tmp_path, change):
         reclaim_leaked_slots(records, 1_000_000)
         assert check_hash_table_consistency(records).ok
         records.close()
-        again = ScriptRecordStore.open_and_recover(path)
+        again = SharedKeyValueStore.open_and_recover(path)
         assert ScriptTable("x", again, 60, writer).get(key) == values[-1]
         again.close()
     assert values == [old] * values.count(old) + [new] * values.count(new)

@@ -165,7 +165,7 @@ def test_inherited_table_keeps_its_counts():
     source = parse_source_key("192.0.2.1")
     assert {sources.count_datagram(source, START) for _ in range(300)} == {VERDICT_SOURCE_ALLOWED}
     assert (
-        FloodSourceTable.from_arena(sources.arena).count_datagram(source, START)
+        FloodSourceTable.from_shared_memory(sources.arena).count_datagram(source, START)
         == VERDICT_SOURCE_OVER_LIMIT
     )
 

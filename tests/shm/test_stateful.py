@@ -37,18 +37,18 @@ class TableModel(RuleBasedStateMachine):
 
     @rule(target=stamps, key=KEYS)
     def read(self, key: bytes) -> tuple[bytes, int]:
-        payload, commit_stamp = self.table.read_with_commit_stamp(key)
+        payload, cas_token = self.table.read_with_cas_token(key)
         assert payload == (self.model[key][0] if key in self.model else None)
-        self.current[key] = commit_stamp
-        return key, commit_stamp
+        self.current[key] = cas_token
+        return key, cas_token
 
     @rule(seen=stamps, payload=PAYLOADS, expires_at=st.integers(0, 100), units=st.integers(0, 9))
     def write(self, seen: tuple[bytes, int], payload: bytes, expires_at: int, units: int) -> None:
-        key, commit_stamp = seen
-        fresh = self.table.read_with_commit_stamp(key)[1] == commit_stamp
-        full = commit_stamp == 0 and fresh and len(self.model) == CAPACITY
+        key, cas_token = seen
+        fresh = self.table.read_with_cas_token(key)[1] == cas_token
+        full = cas_token == 0 and fresh and len(self.model) == CAPACITY
         try:
-            done = self.table.commit(key, commit_stamp, payload, expires_at, units)
+            done = self.table.commit(key, cas_token, payload, expires_at, units)
         except TableFull:
             assert full
             return
@@ -58,22 +58,22 @@ class TableModel(RuleBasedStateMachine):
 
     @rule(seen=stamps)
     def delete(self, seen: tuple[bytes, int]) -> None:
-        key, commit_stamp = seen
-        fresh = self.table.read_with_commit_stamp(key)[1] == commit_stamp
-        assert self.table.commit(key, commit_stamp, None, 0, 0) == fresh
+        key, cas_token = seen
+        fresh = self.table.read_with_cas_token(key)[1] == cas_token
+        assert self.table.commit(key, cas_token, None, 0, 0) == fresh
         if fresh:
             self.model.pop(key, None)
 
     @rule(key=KEYS, payload=PAYLOADS, store=st.integers(1, 40))
     def crash_while_writing(self, key: bytes, payload: bytes, store: int) -> None:
-        commit_stamp = self.table.read_with_commit_stamp(key)[1]
-        if commit_stamp == 0 and len(self.model) == CAPACITY:
+        cas_token = self.table.read_with_cas_token(key)[1]
+        if cas_token == 0 and len(self.model) == CAPACITY:
             return
-        killed_at(store, lambda: self.table.commit(key, commit_stamp, payload, 7, 1))
-        now = self.table.read_with_commit_stamp(key)[0]
+        killed_at(store, lambda: self.table.commit(key, cas_token, payload, 7, 1))
+        now = self.table.read_with_cas_token(key)[0]
         before = self.model[key][0] if key in self.model else None
         assert now in (before, payload)
-        if self.table.read_with_commit_stamp(key)[1] != commit_stamp:
+        if self.table.read_with_cas_token(key)[1] != cas_token:
             self.model[key] = (payload, 7, 1)
 
     @rule(budget=st.integers(1, 5000))
@@ -107,7 +107,7 @@ class TableModel(RuleBasedStateMachine):
         report = check_hash_table_consistency(self.table)
         assert report.errors == []
         assert report.free_slots + report.record_count + report.leaked_slots == report.total_slots
-        assert self.table.statistics_total == sum(units for _, _, units in self.model.values())
+        assert self.table.total_item_count == sum(units for _, _, units in self.model.values())
 
 
 TestTableModel = TableModel.TestCase

@@ -44,7 +44,7 @@ def write(table: LocationTable, writer: int, start: int, pipe: int) -> None:
     while True:
         number += 1
         for key in (own, source.choice(KEYS)):
-            payload, commit_stamp = table.read_with_commit_stamp(key)
+            payload, cas_token = table.read_with_cas_token(key)
             if payload is not None:
                 parse(payload)
             if key is own:
@@ -52,7 +52,7 @@ def write(table: LocationTable, writer: int, start: int, pipe: int) -> None:
             deletes = key is not own and source.random() < 0.3
             fresh = None if deletes else record(writer, number, source.randrange(2000))
             try:
-                done = table.commit(key, commit_stamp, fresh, number & 0xFFFF, 1)
+                done = table.commit(key, cas_token, fresh, number & 0xFFFF, 1)
             except LockTimeout:
                 continue
             if key is own and done:
@@ -62,7 +62,7 @@ def write(table: LocationTable, writer: int, start: int, pipe: int) -> None:
 def read(table: LocationTable) -> None:
     source = random.Random(1)
     while True:
-        payload = table.read_with_commit_stamp(source.choice(KEYS))[0]
+        payload = table.read_with_cas_token(source.choice(KEYS))[0]
         if payload is not None:
             parse(payload)
         for _, payload in table.scan(0, 1000)[0]:
@@ -95,7 +95,7 @@ def test_no_committed_record_is_lost_or_torn_under_kills(make_table):
             assert wait(writers[victim]) == -signal.SIGKILL
             kills += 1
             last[victim] = drain(pipes[victim][0], last[victim])
-            payload = table.read_with_commit_stamp(b"own key of %d" % victim)[0]
+            payload = table.read_with_cas_token(b"own key of %d" % victim)[0]
             number = 0 if payload is None else parse(payload)[1]
             writers[victim] = spawn(partial(write, table, victim, number, pipes[victim][1]))
             assert number >= last[victim], "a committed record was lost"
@@ -120,13 +120,13 @@ def test_optimistic_commits_lose_no_update(make_table):
     def count() -> None:
         done = 0
         while done < 1500:
-            payload, commit_stamp = table.read_with_commit_stamp(b"counter")
+            payload, cas_token = table.read_with_cas_token(b"counter")
             assert payload is not None
             os.sched_yield()  # let the other processes interleave
-            done += table.commit(b"counter", commit_stamp, b"%d" % (int(payload) + 1), 0, 0)
+            done += table.commit(b"counter", cas_token, b"%d" % (int(payload) + 1), 0, 0)
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(4)]] == [0] * 4
-    assert table.read_with_commit_stamp(b"counter")[0] == b"6000"
+    assert table.read_with_cas_token(b"counter")[0] == b"6000"
     assert check_hash_table_consistency(table).leaked_slots == reclaim_leaked_slots(
         table, 1_000_000
     )

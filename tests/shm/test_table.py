@@ -14,8 +14,8 @@ from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.change_reader import ChangeReader, make_table_change
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.change_reader import TableChangeLogReader, make_change_log_entry
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.earliest_expiry import earliest_expiry
 from proxy.shm.location_table import LocationTable
@@ -29,16 +29,16 @@ BOOT = b"5f0c7a5e-3d52-4c8c-9a3e-0c7d1e2f3a4b"
 
 def test_record_insert_update_and_delete(table):
     """The cycle repeats; a reused slot gets a new stamp each time."""
-    commit_stamp, commit_stamps = 0, set()
+    cas_token, cas_tokens = 0, set()
     for payload, expires_at, units in [(b"one", 50, 2), (b"two" * 300, 60, 3), (None, 0, 0)] * 300:
-        assert table.commit(b"alice", commit_stamp, payload, expires_at, units)
-        stored, commit_stamp = table.read_with_commit_stamp(b"alice")
+        assert table.commit(b"alice", cas_token, payload, expires_at, units)
+        stored, cas_token = table.read_with_cas_token(b"alice")
         assert (stored, table.expires_at(b"alice")) == (payload, expires_at)
-        assert (table.count, table.statistics_total) == (payload is not None, units)
-        assert commit_stamp == (table.stamp_of_last_written_record if payload else 0)
-        commit_stamps.add(commit_stamp)
-    assert len(commit_stamps) == 601
-    assert not table.commit(b"alice", max(commit_stamps), b"three", 1, 1), (
+        assert (table.count, table.total_item_count) == (payload is not None, units)
+        assert cas_token == (table.cas_token_of_last_written_record if payload else 0)
+        cas_tokens.add(cas_token)
+    assert len(cas_tokens) == 601
+    assert not table.commit(b"alice", max(cas_tokens), b"three", 1, 1), (
         "the record has been deleted"
     )
     assert table.commit(b"alice", 0, None, 0, 0), "deleting a missing record succeeds"
@@ -57,7 +57,7 @@ def test_keys_with_the_same_hash_are_distinct(table):
 def test_payloads_of_every_size_round_trip(table, size):
     payload = os.urandom(size)
     put(table, b"alice", payload)
-    assert table.read_with_commit_stamp(b"alice")[0] == payload
+    assert table.read_with_cas_token(b"alice")[0] == payload
     assert table.scan(0, 99) == ([(b"alice", payload)], 0)
     assert check_hash_table_consistency(table).errors == []
     assert table.used_bytes == table.slabs.pages_offset + layout.PAGE_BYTES * (1 + (size > 32_768))
@@ -76,7 +76,7 @@ def test_full_table_keeps_its_records_and_accepts_updates(make_table):
     with pytest.raises(TableFull, match="holds its 10 records"):
         table.commit(b"eleventh", 0, b"x", 1, 1)
     put(table, b"3", b"changed")
-    assert [table.read_with_commit_stamp(b"%d" % number)[0] for number in (2, 3)] == [
+    assert [table.read_with_cas_token(b"%d" % number)[0] for number in (2, 3)] == [
         b"x",
         b"changed",
     ]
@@ -85,7 +85,7 @@ def test_full_table_keeps_its_records_and_accepts_updates(make_table):
         reclaim_leaked_slots(table, 1)
         with (
             nullcontext()
-            if table.read_with_commit_stamp(b"3")[0] is None
+            if table.read_with_cas_token(b"3")[0] is None
             else pytest.raises(TableFull)
         ):
             assert table.commit(b"eleventh", 0, b"x", 1, 1)
@@ -115,43 +115,43 @@ def test_empty_pages_are_reused_for_other_slot_sizes(make_table, restarts):
         put(table, b"%d" % number, None)
     put(table, b"meanwhile", b"a larger slot rather than none")
     if restarts:
-        table.close(clean=True)
+        table.close(is_clean_shutdown=True)
         table = LocationTable.open_and_recover(table.arena.path)
     else:
         reclaim_leaked_slots(table)
     for number in range(900):
         put(table, b"n%d" % number, bytes(100))
-    assert table.read_with_commit_stamp(b"meanwhile")[0] == b"a larger slot rather than none"
+    assert table.read_with_cas_token(b"meanwhile")[0] == b"a larger slot rather than none"
     report = check_hash_table_consistency(table)
     assert (report.ok, report.leaked_slots, table.count) == (True, 0, 901)
 
 
 def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
     table = make_table(1_000)
-    commit_stamps = set()
+    cas_tokens = set()
     for _ in range(5):
         stored = fill(table, bytes(9_000))
         for _ in range(20):  # two slots are used more often than the others
-            commit_stamps.add(table.read_with_commit_stamp(b"0")[1])
+            cas_tokens.add(table.read_with_cas_token(b"0")[1])
             put(table, b"0", bytes(9_000))
-        commit_stamps |= (
-            fresh := {table.read_with_commit_stamp(b"%d" % number)[1] for number in range(stored)}
+        cas_tokens |= (
+            fresh := {table.read_with_cas_token(b"%d" % number)[1] for number in range(stored)}
         )
         assert len(fresh) == stored
         for number in range(stored):
             put(table, b"%d" % number, None)
         reclaim_leaked_slots(table)
         assert table.slabs.page_size_class(0) < 0
-    assert len(commit_stamps) == 5 * (stored + 20)
+    assert len(cas_tokens) == 5 * (stored + 20)
 
 
 def test_running_out_of_pages_keeps_existing_records(make_table):
     table = make_table(1000, bytes_per_record=1)
     stored = fill(table, bytes(30_000))
     assert stored >= 64 - layout.FREE_LISTS_PER_SIZE_CLASS
-    assert table.used_bytes == table.file_bytes, "every page has been used"
+    assert table.used_bytes == table.file_size_bytes, "every page has been used"
     for number in range(stored):
-        assert table.read_with_commit_stamp(b"%d" % number)[0] == bytes(30_000)
+        assert table.read_with_cas_token(b"%d" % number)[0] == bytes(30_000)
     for name, size in ((b"0", 29_000), (b"1", 28_000), (b"2", 10)):  # a larger slot will do
         put(table, name, None)
         put(table, b"for " + name, bytes(size))
@@ -170,7 +170,7 @@ def test_a_small_table_has_room_for_records_of_every_size(make_table):
         for number in range(8):
             assert table.commit(b"%d" % number, 0, bytes(size - 60), 0, 1)
             assert table.commit(
-                b"%d" % number, table.read_with_commit_stamp(b"%d" % number)[1], None, 0, 0
+                b"%d" % number, table.read_with_cas_token(b"%d" % number)[1], None, 0, 0
             )
     assert check_hash_table_consistency(table).ok
 
@@ -187,7 +187,7 @@ def test_every_kind_of_scan_visits_each_record_once(make_table, limit):
     for bucket, key in keys.items():
         assert table.commit(key, 0, b"%d" % bucket, last - bucket, 1)
     expected = sorted((key, b"%d" % bucket) for bucket, key in keys.items())
-    stripes = map(table.scan_stripe, range(table.lock_stripe_mask + 1))
+    stripes = map(table.records_in_lock_stripe, range(table.lock_stripe_mask + 1))
     assert sorted(chain(*iter_batches(table.scan, limit))) == sorted(chain(*stripes)) == expected
     assert min(iter_batches(partial(earliest_expiry, table), limit)) == 0
     for now in (99, last):
@@ -201,7 +201,7 @@ def test_scan_step_is_short_even_over_empty_buckets(make_table):
     for key in keys:
         put(table, key, b"v")
     first = [(keys[1], b"v"), (keys[0], b"v")]
-    assert (table.scan(0, 1), table.scan_bucket(0), table.scan_stripe(0)) == (
+    assert (table.scan(0, 1), table.scan_bucket(0), table.records_in_lock_stripe(0)) == (
         (first, 1),
         first,
         first,
@@ -211,13 +211,13 @@ def test_scan_step_is_short_even_over_empty_buckets(make_table):
 
 
 def test_each_kind_of_commit_reports_its_change_ring_position(table):
-    table.enable_change_log(TableChangeRing.create(), 5)
+    table.enable_change_log(ChangeLogRingBuffer.create(), 5)
     positions = [table.ring_position_of_last_write]
     for payload in (b"one", b"two", None):
         put(table, b"alice", payload)
         positions.append(table.ring_position_of_last_write)
     assert positions == sorted({*positions})
-    table.set_legacy_no_loss_until_time(1 << 40)
+    table.write_integrity_timestamp_for_old_releases(1 << 40)
     assert table.arena.u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, (
         "the offset that earlier versions read"
     )
@@ -236,8 +236,8 @@ def test_table_survives_close_and_attach(tmp_path):
     table = LocationTable.create(path, 1000, seed=3, boot_id=BOOT, created_at=5)
     for number in range(500):
         table.commit(b"k%d" % number, 0, b"v%d" % number, 100 + number, 2)
-    table.set_legacy_no_loss_until_time(0)  # stored in a separate header word
-    table.close(clean=True)
+    table.write_integrity_timestamp_for_old_releases(0)  # stored in a separate header word
+    table.close(is_clean_shutdown=True)
     for boot, clean, same in (
         (BOOT, True, True),
         (b"boot-2", False, False),
@@ -248,8 +248,8 @@ def test_table_survives_close_and_attach(tmp_path):
         assert again.crash_recovery_result == layout.TableRecoveryResult(
             500, 0, 0, was_clean=clean, same_boot=same
         )
-        assert (again.count, again.statistics_total) == (500, 1000)
-        assert again.read_with_commit_stamp(b"k77")[0] == b"v77"
+        assert (again.count, again.total_item_count) == (500, 1000)
+        assert again.read_with_cas_token(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
         header = layout.read_header(
             again.arena, again.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION
@@ -343,7 +343,7 @@ def test_invalid_file_is_rejected_with_a_clear_error(tmp_path):
 )
 def test_corrupt_header_is_rejected(tmp_path, offset, sentence):
     path = tmp_path / "location"
-    LocationTable.create(str(path), 64).close(clean=True)
+    LocationTable.create(str(path), 64).close(is_clean_shutdown=True)
     with path.open("r+b") as file:
         file.seek(offset)
         byte = file.read(1)[0]
@@ -380,7 +380,7 @@ def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
         ),
     ):
         arena = Arena.create(str(tmp_path / name), size)
-        layout.write_header(arena, kind, text, geometry)
+        layout.write_file_header(arena, kind, text, geometry)
         arena.close()
         with pytest.raises(ShmError, match=sentence):
             LocationTable.open_and_recover(str(tmp_path / name))
@@ -400,7 +400,7 @@ def test_check_works_on_live_and_closed_tables(table):
     for number in range(30):
         put(table, b"k%d" % number, b"v", units=2)
     live = check_table_file(path)
-    assert (live.is_file_in_use, live.record_count, live.statistics_total, live.errors) == (
+    assert (live.is_file_in_use, live.record_count, live.total_item_count, live.errors) == (
         True,
         30,
         60,
@@ -423,8 +423,8 @@ def test_check_reports_a_duplicate_key(table):
     keys = colliding_keys(table, 2)
     for key in keys:
         put(table, key, b"payload")
-    newer = table.slabs.read_linked_slot_offset(table.bucket_head_offset(table.hash_key(keys[0])))
-    older = table.slabs.read_linked_slot_offset(newer + layout.SLOT_NEXT_LINK_OFFSET)
+    newer = table.slabs.follow_slot_pointer(table.bucket_head_offset(table.hash_key(keys[0])))
+    older = table.slabs.follow_slot_pointer(newer + layout.SLOT_NEXT_LINK_OFFSET)
     record = table.arena.copy(
         older + layout.SLOT_CHECKSUM_OFFSET, layout.SLOT_SIZES[0] - layout.SLOT_CHECKSUM_OFFSET
     )
@@ -437,7 +437,7 @@ def test_check_reports_a_duplicate_key(table):
 def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     (key,) = colliding_keys(table, 1)
     put(table, key, b"payload")
-    live = table.slabs.read_linked_slot_offset(table.bucket_head_offset(table.hash_key(key)))
+    live = table.slabs.follow_slot_pointer(table.bucket_head_offset(table.hash_key(key)))
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
         table.arena.put_u32(
@@ -501,7 +501,7 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
     assert again.crash_recovery_result == layout.TableRecoveryResult(
         *loaded, was_clean=False, same_boot=True
     )
-    assert {key: again.read_with_commit_stamp(key)[0] for key in values} == values
+    assert {key: again.read_with_cas_token(key)[0] for key in values} == values
     assert check_hash_table_consistency(again).ok
     again.close()
 
@@ -559,7 +559,7 @@ def test_check_tolerates_wrong_counts_after_a_crash(tmp_path):
         put(table, b"alice", b"payload")
         at = table.stripe_lock_offset(table.hash_key(b"alice")) + layout.LOCK_BYTES + 4
         table.arena.put_u32(at, 0)
-        table.close(clean=is_clean)
+        table.close(is_clean_shutdown=is_clean)
         assert check_table_file(str(path)).ok != is_clean
         path.unlink()
 
@@ -579,19 +579,19 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
     keys = colliding_keys(table, 3, 2_000)
     for key in keys:
         put(table, key, b"old")
-    last = table.slabs.read_linked_slot_offset(table.bucket_head_offset(table.hash_key(keys[0])))
+    last = table.slabs.follow_slot_pointer(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
         last + layout.SLOT_NEXT_LINK_OFFSET,
         (last + leads) >> layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET,
     )
-    ring = TableChangeRing.create()
+    ring = ChangeLogRingBuffer.create()
     table.enable_change_log(ring, 5)
-    reader = ChangeReader(ring)
+    reader = TableChangeLogReader(ring)
     assert not reads(table, keys[0])
-    assert reader.read_changes(9, 0) == [
-        make_table_change(5, b"", table.hash_key(keys[0]) & table.lock_stripe_mask)
+    assert reader.encode_unread_changes(9, 0) == [
+        make_change_log_entry(5, b"", table.hash_key(keys[0]) & table.lock_stripe_mask)
     ]
-    assert [table.read_with_commit_stamp(key)[0] for key in keys] == [None, None, left]
+    assert [table.read_with_cas_token(key)[0] for key in keys] == [None, None, left]
     assert check_hash_table_consistency(table).ok
 
 
@@ -604,7 +604,7 @@ def test_gauges_and_report_count_users_and_contacts(table):
         put(table, key, b"record", units)
     assert table.count_aors_and_bindings() == (2, 3)
     report = check_hash_table_consistency(table)._replace(leaked_slots=4)
-    assert report.labelled_counts() == {
+    assert report.record_and_slot_counts_by_label() == {
         "users": 2,
         "contacts": 3,
         "removed users": 1,
@@ -631,7 +631,7 @@ def test_a_hundred_thousand_phones_cost_at_most_600_bytes_each(tmp_path):
     payload = bytes(300)
     for number in range(100_000):
         assert table.commit(b"user%06d@example.com" % number, 0, payload, 1, 1)
-    assert table.file_bytes <= 60_000_000
+    assert table.file_size_bytes <= 60_000_000
     assert 0 < table.used_bytes <= 45_000_000
     table.close()
 
@@ -643,7 +643,7 @@ def test_page_returns_each_of_many_writes():
     page = SharedByteString.create()
     for number in range(1, 600):
         page.write(b"%d" % number)
-        assert (page.write_count, page.read()) == (number, b"%d" % number)
+        assert (page.modification_count, page.read()) == (number, b"%d" % number)
 
 
 def test_page_returns_the_last_text_written():

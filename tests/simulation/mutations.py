@@ -12,7 +12,7 @@ from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink, ReplicationReceiver
 from proxy.cluster.sharing_tags import SharingTags
 from proxy.dialog.replica_merge import is_dialog_tombstone
-from proxy.errors import RecordVersionForDeltaMissing
+from proxy.errors import MissingDeltaBaseError
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from tests.simulation.node import Node
@@ -33,7 +33,7 @@ def _write_call_without_tombstone(self: Node, key: bytes, body: bytes) -> None:
 
 
 def _write_destination_without_tombstone(self: Node, key: bytes, body: bytes) -> None:
-    is_tombstone = merge.extract_record_payload(body) is None
+    is_tombstone = merge.strip_version_header(body) is None
     self.store.commit(DESTINATIONS, key, None if is_tombstone else body, "edge")
 
 
@@ -59,7 +59,7 @@ def _merge_last_arrival_wins(
     codec.last_merge_mixed_local_and_peer = False
     self.record_body_before_last_merge = local_body
     if full_body is None:
-        raise RecordVersionForDeltaMissing("a delta record")
+        raise MissingDeltaBaseError("a delta record")
     if local_body == full_body:
         return None
     self.commit(table, key, full_body, "applied")

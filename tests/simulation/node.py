@@ -134,7 +134,7 @@ class Node:
         version = self._next_version(DESTINATIONS, body, now)
         if (
             body is not None
-            and merge.extract_record_payload(body) is not None
+            and merge.strip_version_header(body) is not None
             and self.rng.random() < 0.3
         ):
             self.write_destination(key, merge.encode_tombstone(version, self.number))

@@ -7,9 +7,12 @@ from typing import NamedTuple
 
 from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE_FLAG
 from proxy.dialog.layout import CREATED_MS_OFFSET, OWNER_NODE_OFFSET, REPLICATION_VERSION_OFFSET
-from proxy.dialog.outcome_certainty import certainty_of_call_answer, certainty_of_call_end
+from proxy.dialog.outcome_certainty import (
+    confidence_that_call_ended,
+    confidence_that_call_was_answered,
+)
 from proxy.dialog.record import read_dialog_id
-from proxy.dialog.replica_merge import cdr_write_progress, is_dialog_tombstone
+from proxy.dialog.replica_merge import cdr_write_status, is_dialog_tombstone
 from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.layout import TOMBSTONE_FLAG as BINDING_TOMBSTONE_FLAG
 from proxy.registrar.layout import WILDCARD_CONTACT
@@ -71,10 +74,10 @@ def _dialog_state(body: bytes) -> State:
     rank = (
         get_u64(body, CREATED_MS_OFFSET),
         read_dialog_id(body),
-        certainty_of_call_answer(body),
+        confidence_that_call_was_answered(body),
         # an answered call ends leg by leg
-        0 if certainty_of_call_answer(body) else certainty_of_call_end(body),
-        cdr_write_progress(body),
+        0 if confidence_that_call_was_answered(body) else confidence_that_call_ended(body),
+        cdr_write_status(body),
         version,
         owner,
     )

@@ -186,14 +186,14 @@ class Simulation:
                     receiver.applied_change_position,
                 )
 
-        def call_end(link: PeerLink, frame: ClusterFrame, now: int, wall: int) -> None:
+        def call_party(link: PeerLink, frame: ClusterFrame, now: int, wall: int) -> None:
             snapshot = anti_entropy.incoming_snapshot
             snapshot_count = node.cluster.outbox.counters["snapshots"]
             call(link, frame, now, wall)
             if node.cluster.outbox.counters["snapshots"] > snapshot_count and snapshot is not None:
                 invariants.on_snapshot_completed(node, snapshot.source_node, snapshot.request_id)
 
-        return {FrameKind.DATA: call_data, FrameKind.SNAPSHOT_END: call_end}.get(
+        return {FrameKind.DATA: call_data, FrameKind.SNAPSHOT_END: call_party}.get(
             FrameKind(kind), call
         )
 
@@ -418,7 +418,7 @@ class Simulation:
                 for n in self.nodes.values()
             )
             for node in self.nodes.values():
-                total = node.cluster.profile_and_rate_limit_counts.cluster_total(
+                total = node.cluster.profile_and_rate_limit_counts.sum_over_all_nodes(
                     kind, name, self.now
                 )
                 if total != expected:

@@ -15,7 +15,7 @@ import pytest
 from proxy.api.request import Policy, Request
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
-from proxy.dialog.record import dialog_counter_increment
+from proxy.dialog.record import packed_early_and_active_count
 from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -52,7 +52,7 @@ class Node:
             node_id=number, replicated=True, is_anycast_cluster=True
         )
         self.table = self.world.dialog_table
-        self.table.begin_dialog_id_epoch(number)
+        self.table.reseed_dialog_id_generator(number)
         self.table.set_opensips_hash_size(4_096)
         self.replicated: dict[bytes, bytes] = {}
         self.codec = DialogCodec()
@@ -72,14 +72,14 @@ class Node:
     def merge_records(self, records: list[tuple[bytes, bytes]]) -> None:
         """Merge dialog records replicated from the other node."""
         for key, remote in records:
-            local, commit_stamp = self.table.read_with_commit_stamp(key)
+            local, cas_token = self.table.read_with_cas_token(key)
             body = merge_peer_record(self.codec, local, remote, (self.world.node_id, 0, 0, 0))
             if body is not None:
                 due, units = (
                     get_u32(body, NEXT_TIMER_CHECK_AT_S_OFFSET),
-                    dialog_counter_increment(body[STATE_OFFSET]),
+                    packed_early_and_active_count(body[STATE_OFFSET]),
                 )
-                assert self.table.commit(key, commit_stamp, body, due, units)
+                assert self.table.commit(key, cas_token, body, due, units)
 
 
 class AnycastCalls:

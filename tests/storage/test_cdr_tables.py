@@ -35,7 +35,7 @@ def make_missed_call(caller: Phone, callee: Phone) -> None:
     invite = caller.build_invite(f"sip:bob@{callee.address}")
     caller.send(invite)
     callee.respond(callee.expect(method="INVITE"), 486, "Busy Here")
-    caller.ack_failure(invite, caller.expect(486))
+    caller.send_ack_for_failure(invite, caller.expect(486))
     callee.expect(method="ACK")
 
 

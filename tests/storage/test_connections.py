@@ -17,9 +17,9 @@ from loadtests.databases.database_proxy import DatabaseProxy, InjectedSqlError, 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.postgresql import PostgreSql
 from loadtests.databases.subscribers import insert_users
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.reliability.outage import DatabaseOutageTest, run_server_and_check
+from loadtests.reliability.outage import DatabaseOutageTest, run_server_then_verify_database
 from proxy.storage import schema
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -198,7 +198,7 @@ def test_registrations_and_calls_continue_during_database_outage(mariadb, tmp_pa
     create_tables(url)
     insert_users(mariadb, 30, "outage_run")
     run = DatabaseOutageTest(tmp_path, mariadb, [url], 30, "outage_run")
-    with run_server_and_check(run):
+    with run_server_then_verify_database(run):
         run.measure_traffic_latency("before", 2)
         mariadb.signal(signal.SIGKILL)
         run.measure_traffic_latency("dead", 2)
@@ -220,7 +220,7 @@ def test_registrations_and_calls_continue_during_database_outage(mariadb, tmp_pa
 def pgbouncer(postgresql: PostgreSql, tmp_path: Path) -> Iterator[str]:
     """The URL of a database with empty tables, through a pool of two sessions."""
     url = make_url(postgresql.prepare_empty_database("bounced"))
-    port = free_port()
+    port = find_free_port()
     for directory in (tmp_path, tmp_path.parent, tmp_path.parent.parent):
         directory.chmod(0o755)  # PgBouncer runs as another user
     (tmp_path / "users").write_text(f'"{url.username}" "{url.password}"\n')

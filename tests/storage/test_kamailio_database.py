@@ -14,7 +14,7 @@ import pytest
 from sqlalchemy import inspect
 from sqlalchemy.engine import make_url
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import options_ping, wait_for, wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
@@ -156,7 +156,7 @@ def run_kamailio(kind: str, kamailio_url: str, tmp_path: Path, request) -> Calla
 
     @contextmanager
     def run(template: str = SCRIPT) -> Iterator[int]:
-        port, script, log = free_port(), tmp_path / "kamailio.cfg", tmp_path / "kamailio.log"
+        port, script, log = find_free_port(), tmp_path / "kamailio.cfg", tmp_path / "kamailio.log"
         script.write_text(
             template.format(port=port, modules=":".join(modules), loads=loads, url=location)
         )

@@ -14,14 +14,14 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import build_request
-from proxy.dialog.opensips_fields import parse_opensips_typed_list
+from proxy.dialog.opensips_fields import parse_opensips_dialog_variables
 from proxy.registrar.rows import LocationRowReader
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from tests.storage.calling import SETTINGS
 from workers.settings.file import load_config
 from workers.storage.database import make_engine
-from workers.storage.opensips_differences import find_opensips_differences
+from workers.storage.opensips_differences import list_incompatibilities_with_opensips
 from workers.storage.query_handlers import build_domains_query, row_to_fields
 from workers.storage.setup import check_database, create_tables, upgrade_tables
 
@@ -107,7 +107,8 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
         name: value for name, value in expected.items() if name != "vars"
     }
     kinds = {
-        name: (kind, value) for name, kind, value in parse_opensips_typed_list(bytes(after["vars"]))
+        name: (kind, value)
+        for name, kind, value in parse_opensips_dialog_variables(bytes(after["vars"]))
     }  # type: ignore[call-overload]
     assert kinds[b"units"] == (b"2", b"42")
     assert kinds[b"customer"] == (b"1", b"gold|#1\\x")
@@ -163,7 +164,7 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
     file = tmp_path / "s.toml"
     head = f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{database.url}"]\n'
     file.write_text(head)
-    assert find_opensips_differences(database.url, load_config(file)) == [
+    assert list_incompatibilities_with_opensips(database.url, load_config(file)) == [
         '7 contacts are not loaded with [storage] mode = "single-instance-no-db"',
         "7 contacts have no domain: set [storage] use_domain = false to omit it too",
         "7 phones register for less than 60 s and would get 423: "
@@ -179,7 +180,7 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
         "[auth]\ncalculate_ha1 = true\n"
         '[dialog]\nenabled = true\ndb_mode = "realtime"\nprofiles = ["caller"]\nhash_size = 1024\n'
     )
-    assert find_opensips_differences(database.url, load_config(file)) == [
+    assert list_incompatibilities_with_opensips(database.url, load_config(file)) == [
         "OpenSIPS uses a different dialog hash size: set [dialog] hash_size = 4096",
         'calls are in the profile all: set [dialog] profiles_no_value = [..., "all"]',
     ]

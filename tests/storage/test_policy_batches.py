@@ -109,7 +109,9 @@ def test_each_execution_of_a_batch_is_counted(mariadb, monkeypatch):
     log: Any = RecordingLog()
     for url in (mariadb.url("batches"), "sqlite://"):
         counters = ProcessTable.create(None, 1, SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
-        session = PolicySqlSession(url, log, True, partial(database.count_statement, counters))
+        session = PolicySqlSession(
+            url, log, True, partial(database.add_statement_to_statistics, counters)
+        )
         session.query("SELECT :v", [{"v": 1}] * 3, 30.0, False, [])
         with pytest.raises(database.SqlStatementRejected):
             session.query("SELECT nothing", [{}], 30.0, False, [])

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import text
 
 from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
-from proxy.storage.row_messages import decode_row_sync_message, encode_sync_response
+from proxy.storage.row_messages import decode_database_sync_message, encode_sync_response
 from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
 from tests.support.storage.sharing import LOG
@@ -60,7 +60,7 @@ class Node:
             message = encode_sync_response(
                 1, other.rows.build_sync_response(first, self.rows.record_index.bucket_checksums)
             )
-            response: Any = decode_row_sync_message(message)[2]
+            response: Any = decode_database_sync_message(message)[2]
             self.rows.apply_sync_response(response)
             first = response.next_bucket_index
             if not first:
@@ -76,7 +76,7 @@ def sync_all(*nodes: Node) -> None:
             for other in nodes:
                 if node is not other:
                     node.pull_from(other)
-    assert len({node.rows.record_index.root_hash for node in nodes}) == 1
+    assert len({node.rows.record_index.overall_checksum for node in nodes}) == 1
     assert not any(node.scan_tables() for node in nodes), (
         "rows received from peers are not seen as local changes"
     )

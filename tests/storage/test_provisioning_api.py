@@ -15,14 +15,14 @@ from urllib.parse import quote
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.api_client import (
     API_BEARER_TOKEN,
     ApiClient,
     ApiResponse,
     build_control_section_toml,
 )
-from loadtests.nodes.api_effects import ProvisioningEffectsCheck, write_policy_and_build_settings
+from loadtests.nodes.api_effects import ProvisioningEndToEndTest, write_policy_and_build_settings
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from loadtests.nodes.warm_start import shared_fork_server
@@ -37,7 +37,7 @@ StartNode = Callable[..., tuple[ApiClient, StorageNode]]
 
 def start_api_node(node: StorageNode, urls: list[str], more: str = "") -> ApiClient:
     shared_fork_server().preload_module("workers.control.api.endpoint")
-    api = ApiClient(free_port())
+    api = ApiClient(find_free_port())
     node.configure(
         f"urls = {urls!r}\nlist_bytes = 4096", build_control_section_toml(api.port) + more
     )
@@ -87,7 +87,7 @@ def assert_problem(reply: ApiResponse, status: int, field: str = "") -> None:
 
 def test_each_kind_of_write_is_in_effect_when_the_response_arrives(start, tmp_path):
     api, node = start(write_policy_and_build_settings(tmp_path))
-    ProvisioningEffectsCheck(api, [("127.0.0.1", node.port)]).run()
+    ProvisioningEndToEndTest(api, [("127.0.0.1", node.port)]).run()
     assert "provisioned" in node.log
     assert not re.search(r"bob's|tenant|[0-9a-f]{32}|" + API_BEARER_TOKEN, node.log)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.databases.redis_server import PASSWORD, RedisServer
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from proxy.errors import SipherdError
@@ -49,7 +49,7 @@ def replica(redis_server: RedisServer, tmp_path: Path) -> Iterator[RedisServer]:
 def sentinel(redis_server: RedisServer, tmp_path: Path) -> Iterator[None]:
     """A Redis Sentinel that promotes the replica when the primary fails."""
     file = tmp_path / "sentinel.conf"
-    port = free_port()
+    port = find_free_port()
     file.write_text(SENTINEL.format(port=port, master=redis_server.port, password=PASSWORD))
     process = subprocess.Popen(["redis-server", str(file), "--sentinel"], stdout=subprocess.DEVNULL)
     ask = ["redis-cli", "-p", str(port), "SENTINEL", "REPLICAS", "phones"]
@@ -164,7 +164,7 @@ def certificate(tmp_path: Path) -> Path:
 def test_redis_over_tls(certificate, make_nodes, make_phone, tmp_path):
     files = ("--tls-cert-file", "--tls-key-file", "--tls-ca-cert-file")
     options = [word for name in files for word in (name, str(certificate))]
-    port = free_port()
+    port = find_free_port()
     server = RedisServer(
         tmp_path / "tls", "--tls-port", str(port), "--tls-auth-clients", "no", *options
     )
@@ -210,7 +210,7 @@ def test_unusable_redis_server_gives_clear_error(redis_server, replica):
         (f"redis://:wrong@127.0.0.1:{redis_server.port}/0", "invalid username-password pair"),
         (f"redis://127.0.0.1:{redis_server.port}/0", "Authentication required"),
         (redis_server.database_url(99), "out of range"),
-        (f"redis://127.0.0.1:{free_port()}/0", "Connection refused"),
+        (f"redis://127.0.0.1:{find_free_port()}/0", "Connection refused"),
     ):
         with pytest.raises(SipherdError, match=message):
             check_database(wrong)

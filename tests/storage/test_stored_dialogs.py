@@ -6,7 +6,7 @@ import time
 
 from sqlalchemy import Engine, text
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from proxy.dialog.rows import OPENSIPS_REQUIRED_FLAGS, VARS_COLUMN_PREFIX
@@ -170,7 +170,10 @@ def test_only_clustered_nodes_load_each_others_dialogs(url, rows, make_node, sid
     wait_for(lambda: len(rows("SELECT dlg_id FROM dialog WHERE state = 4")) == 1)
     standalone = node.config_path.read_text().replace("[node]\n", "[node]\nid = 2\n")
     together = standalone.replace("[node]\n", '[node]\nsecret = "0123456789abcdef0123"\n')
-    for settings, expected in ((standalone, 0), (together + cluster.format(free_port(2), 1), 1)):
+    for settings, expected in (
+        (standalone, 0),
+        (together + cluster.format(find_free_port(2), 1), 1),
+    ):
         kill_and_delete_tables(node)
         node.config_path.write_text(settings)
         node.start()

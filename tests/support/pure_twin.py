@@ -6,7 +6,7 @@ import importlib
 import sys
 from types import ModuleType
 
-from workers.system.pure_python import SourceOnlyFinder
+from workers.system.pure_python import PurePythonImportFinder
 
 
 def load_pure(package: str, names: list[str]) -> dict[str, ModuleType]:
@@ -16,7 +16,7 @@ def load_pure(package: str, names: list[str]) -> dict[str, ModuleType]:
         name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(prefix)
     }
     parent = importlib.import_module(package)
-    finder = SourceOnlyFinder()
+    finder = PurePythonImportFinder()
     sys.meta_path.insert(0, finder)
     try:
         return {name: importlib.import_module(prefix + name) for name in names}

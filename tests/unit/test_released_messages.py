@@ -24,7 +24,7 @@ from proxy.storage.queries import (
     QueryResultPart,
     QueryStatus,
     StorageQuery,
-    encode_result_part,
+    encode_query_result_chunk,
     encode_storage_query,
 )
 from tests.support.cluster.sample_messages import MESSAGES
@@ -56,7 +56,7 @@ LAYOUTS = (
     "changes=301437414 shared_cluster_state=3038542255 draining_calls=3934850383 "
     "event_ring=2729749060 flows=1963606770 gateway_table=3869822911 inbox=1260729882 "
     "nonce_table=2671016540 shared_byte_string=1178491617 rate_limit_layout=1951450741 "
-    "process_table=2802602226 profile_table=313646875 shared_row_lists=915271715 "
+    "process_table=2802602226 profile_table=313646875 database_table_cache=915271715 "
     "shards=3424246711 flood_sources=3461180365 worker_table=336766974"
 )  # CRC-32 of each shared file's layout
 KINDS = (
@@ -75,7 +75,7 @@ RELEASED_MESSAGES = {
     "ClusterHeartbeat": "1100000000000000 0b00000000000000 ffffffffffffffff 0500000000000000 01 "
     "00 0200 01"
     "0200 0200 01 0300 00 0100 0000000000000010 0300 03 766970",
-    "ProfileAndRateCountsReport": "0200 0300000000000000 01 05 7472756e6b 0000000000010000 02 00",
+    "CallAndRateCountsMessage": "0200 0300000000000000 01 05 7472756e6b 0000000000010000 02 00",
     "QuotaReportMessage": "010000000000000000100300000002000100040000001e0000000f0000000e00"
     "00000200000001000000056e6f727468",
     "QuotaAssignmentMessage": (
@@ -106,7 +106,7 @@ def test_frames_and_storage_queries_keep_their_encoding() -> None:
     )
     query = encode_storage_query(StorageQuery(10, 3, 7, [b"alice", None]))
     assert query == b"\x0a\3\0\7\0\0\0\2\0\5\0\0\0alice\xff\xff\xff\xff"
-    part = encode_result_part(QueryResultPart(7, 0, True, [[b"1"]]))
+    part = encode_query_result_chunk(QueryResultPart(7, 0, True, [[b"1"]]))
     assert part == b"\7\0\0\0\0\1\1\0\1\0\0\x001"
 
 

@@ -16,13 +16,13 @@ from typing import BinaryIO, Final, TextIO
 
 import orjson
 
-from proxy.dialog.cdr_supersession import call_key_of_cdr, cdr_precedence
+from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
 from proxy.errors import SipherdError
 from workers.cli.cdr_reader import (
     PROBLEM_DAMAGED_DATA,
     PROBLEM_NON_CDR_TEXT,
     CdrReader,
-    SkippedInput,
+    UnreadableCdrLine,
 )
 from workers.system.terminal_json import terminal_safe_json
 
@@ -80,7 +80,7 @@ class _CdrMerger:
                         line = terminal_safe_json(orjson.dumps(cdr))
                     except orjson.JSONEncodeError as error:
                         report(
-                            SkippedInput(
+                            UnreadableCdrLine(
                                 0, f"invalid CDR {cdr['did']!a}: {error}", PROBLEM_DAMAGED_DATA
                             )
                         )
@@ -88,7 +88,7 @@ class _CdrMerger:
                     self._input_cdr_count += 1
                     yield (
                         call_key_of_cdr(cdr),
-                        cdr_precedence(cdr),
+                        rank_duplicate_cdr(cdr),
                         float(cdr.get("end") or 0),
                         line,
                     )
@@ -96,12 +96,12 @@ class _CdrMerger:
             raise SipherdError(f"{name}: {error.strerror}") from None
         if self._input_cdr_count == cdrs_read_before and self._has_non_cdr_text:
             report(
-                SkippedInput(
+                UnreadableCdrLine(
                     0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA
                 )
             )
 
-    def _report_problem(self, name: str, problem: SkippedInput) -> None:
+    def _report_problem(self, name: str, problem: UnreadableCdrLine) -> None:
         self.has_read_all_cdrs &= problem.kind != PROBLEM_DAMAGED_DATA
         self._has_non_cdr_text |= problem.kind == PROBLEM_NON_CDR_TEXT
         self._problem_count += 1

@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
-from proxy.dialog.cdr_supersession import CdrFields, is_cdr
+from proxy.dialog.duplicate_cdrs import CdrFields, is_cdr
 
 MAX_CDR_CHARS: Final = 1 << 20
 _DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
@@ -42,7 +42,7 @@ PROBLEM_TRUNCATED_LINE: Final = 1
 PROBLEM_NON_CDR_TEXT: Final = 2
 
 
-class SkippedInput(NamedTuple):
+class UnreadableCdrLine(NamedTuple):
     """A part of a CDR file that could not be read as a CDR. `line` is its line number, `text` is
     the message for the operator, and `kind` is one of the `PROBLEM_*` constants.
     """
@@ -64,7 +64,10 @@ class CdrReader:
     """Yields the CDRs of one file, and reports whatever else it contains."""
 
     def __init__(
-        self, file: io.BufferedReader, encoding: str | None, report: Callable[[SkippedInput], None]
+        self,
+        file: io.BufferedReader,
+        encoding: str | None,
+        report: Callable[[UnreadableCdrLine], None],
     ) -> None:
         self._chunks = self._read_text(file, encoding)
         self._report_problem = report
@@ -94,7 +97,7 @@ class CdrReader:
                 yield cdr
             else:
                 self._report_problem(
-                    SkippedInput(
+                    UnreadableCdrLine(
                         self._line_number_at(start),
                         "not UTF-8; use --encoding",
                         PROBLEM_DAMAGED_DATA,
@@ -108,16 +111,16 @@ class CdrReader:
         if is_last and text.startswith("{") and "\n" not in text and not _is_json(text):
             # The server writes that CDR again, and removes the line unless the file was rotated.
             self._report_problem(
-                SkippedInput(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE)
+                UnreadableCdrLine(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE)
             )
         elif '"' in text or "{" in text:
             reason = "no did, or an end that is no number" if _is_json(text) else "invalid JSON"
             self._report_problem(
-                SkippedInput(line, f"not a CDR ({reason}): {excerpt}", PROBLEM_DAMAGED_DATA)
+                UnreadableCdrLine(line, f"not a CDR ({reason}): {excerpt}", PROBLEM_DAMAGED_DATA)
             )
         else:
             self._report_problem(
-                SkippedInput(line, f"text skipped: {excerpt}", PROBLEM_NON_CDR_TEXT)
+                UnreadableCdrLine(line, f"text skipped: {excerpt}", PROBLEM_NON_CDR_TEXT)
             )
 
     def _decode_object(self) -> CdrFields | None:
@@ -170,7 +173,7 @@ class CdrReader:
         except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError) as error:
             reason = getattr(error, "strerror", None) or error
             self._report_problem(
-                SkippedInput(
+                UnreadableCdrLine(
                     self._line_number_at(len(self._buffered_text)),
                     f"unreadable from here: {reason}",
                     PROBLEM_DAMAGED_DATA,
@@ -196,7 +199,9 @@ class CdrReader:
         )
         if name or head.startswith(b"ustar", _TAR_MAGIC_OFFSET):
             self._report_problem(
-                SkippedInput(1, f"a {name or 'tar'} file; unpack it first", PROBLEM_DAMAGED_DATA)
+                UnreadableCdrLine(
+                    1, f"a {name or 'tar'} file; unpack it first", PROBLEM_DAMAGED_DATA
+                )
             )
             return None
         return stream

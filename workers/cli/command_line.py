@@ -57,16 +57,16 @@ COMMANDS: Final[list[Subcommand]] = []
 
 
 def register_subcommand(
-    name: str, *arguments: SubcommandArgument, usage_of_unparsed_args: str = ""
+    name: str, *arguments: SubcommandArgument, extra_usage_text: str = ""
 ) -> Callable[[CommandFunctionT], CommandFunctionT]:
     """Return a decorator that registers a function as the subcommand `name` of `sipherd`.
 
-    The function's docstring becomes the help text. `usage_of_unparsed_args` is the usage text for
+    The function's docstring becomes the help text. `extra_usage_text` is the usage text for
     arguments that argparse does not parse.
     """
 
     def register(handler: CommandFunctionT) -> CommandFunctionT:
-        COMMANDS.append(Subcommand(name, handler, arguments, usage_of_unparsed_args))
+        COMMANDS.append(Subcommand(name, handler, arguments, extra_usage_text))
         return handler
 
     return register
@@ -189,7 +189,7 @@ def reload(config: Path) -> int:
 
 
 @register_subcommand("check", CONFIG_ARGUMENT)
-def check(config: Path) -> None:
+def check_config_and_policy(config: Path) -> None:
     """Check the configuration and the policy. Errors are printed, with exit status 1."""
     settings = _load_config_file(config)
     from workers.settings.policy_script import compile_script, run_script
@@ -285,14 +285,16 @@ def keygen(file: Path, node: str) -> None:
         "and compare the results",
     ),
 )
-def convert(script: Path, directory: Path, names: list[str], compare: str | None) -> int:
+def convert_routing_script(
+    script: Path, directory: Path, names: list[str], compare: str | None
+) -> int:
     """Convert an OpenSIPS or Kamailio script to a policy and a configuration."""
     from workers.convert.command import run as convert_script
 
     return convert_script(script, directory, names, compare)
 
 
-@register_subcommand("ctl", CONFIG_ARGUMENT, usage_of_unparsed_args="METHOD [VALUE ...]")
+@register_subcommand("ctl", CONFIG_ARGUMENT, extra_usage_text="METHOD [VALUE ...]")
 def ctl(config: Path, words: list[str]) -> int:
     """Send a management command to the running server.
 
@@ -313,7 +315,7 @@ def ctl(config: Path, words: list[str]) -> int:
         "--watch", action="store_true", help="keep running and print a line for each change"
     ),
 )
-def health(config: Path, watch: bool) -> int:
+def report_server_health(config: Path, watch: bool) -> int:
     """Check the health of the server.
 
     Exit status 0: serving. 1: not serving. 2: serving, but impaired or not synchronised with the
@@ -323,7 +325,7 @@ def health(config: Path, watch: bool) -> int:
 
 
 @register_subcommand("pid", CONFIG_ARGUMENT)
-def pid(config: Path) -> int:
+def show_supervisor_pid(config: Path) -> int:
     """Print the PID of the supervisor. Exit status 3 if no server is running."""
     return quick_commands.print_supervisor_pid(config)
 
@@ -352,7 +354,7 @@ def db_check(config: Path) -> None:
     """
     from workers.storage import setup
     from workers.storage.gateway_tables import describe_invalid_rows
-    from workers.storage.opensips_differences import find_opensips_differences
+    from workers.storage.opensips_differences import list_incompatibilities_with_opensips
 
     settings = _load_config_file(config)
     for number, url in enumerate(settings.storage.urls):
@@ -366,7 +368,7 @@ def db_check(config: Path) -> None:
         for line in describe_invalid_rows(url, settings):
             print(f"database {number}: {line}.")
             faults += 1
-        for line in find_opensips_differences(url, settings):
+        for line in list_incompatibilities_with_opensips(url, settings):
             print(f"database {number}: differs from OpenSIPS: {line}.")
     if faults:
         raise SystemExit(1)
@@ -419,7 +421,7 @@ def db_remove_user(user: str, config: Path) -> None:
 
 
 @register_subcommand("db users", CONFIG_ARGUMENT)
-def db_users(config: Path) -> None:
+def list_database_users(config: Path) -> None:
     """List the users, one per line."""
     from workers.storage import subscribers
 
@@ -530,7 +532,7 @@ def _invalidate_server_cache(config: Path, method: str, params: dict[str, str]) 
 
 
 @register_subcommand("db rows", CONFIG_ARGUMENT)
-def db_list_rows(config: Path) -> None:
+def list_provisioned_rows(config: Path) -> None:
     """List users, domains, addresses and gateways as input for `db diff` on another node."""
     for line in _list_provisioned_rows(_load_config_file(config)):
         print(line)
@@ -555,11 +557,11 @@ def db_diff(file: Path | None, config: Path) -> None:
 
     if file is None and sys.stdin.isatty():
         raise SipherdError(setup.DB_DIFF_USAGE_HINT)
-    remote_listing = setup.parse_record_listing(
+    remote_listing = setup.parse_db_rows_command_output(
         (read_text(file) if file else sys.stdin.read()).split("\n")
     )
     differences = setup.diff_record_listings(
-        setup.parse_record_listing(_list_provisioned_rows(_load_config_file(config))),
+        setup.parse_db_rows_command_output(_list_provisioned_rows(_load_config_file(config))),
         remote_listing,
     )
     for line in differences or ["no differences"]:
@@ -637,7 +639,7 @@ def cdr_merge(files: list[str], encoding: str | None) -> int:
     ),
     CONFIG_ARGUMENT,
 )
-def table_check(file: Path | None, config: Path) -> None:
+def check_shared_table_file(file: Path | None, config: Path) -> None:
     """Check a shared-memory table file for corruption and print a summary. The default is the
     location table's file. Exit status 1 if it has errors.
     """
@@ -649,7 +651,9 @@ def table_check(file: Path | None, config: Path) -> None:
     report = check_file(str(file))
     for fault in report.errors:
         print(f"{file}: {fault}")
-    summary = ", ".join(f"{value} {name}" for name, value in report.labelled_counts().items())
+    summary = ", ".join(
+        f"{value} {name}" for name, value in report.record_and_slot_counts_by_label().items()
+    )
     verdict = "no errors" if report.ok else f"{len(report.errors)} errors"
     print(f"{file}: {verdict}; {summary}{'; in use' if report.is_file_in_use else ''}.")
     if not report.ok:

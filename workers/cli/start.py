@@ -18,7 +18,7 @@ from workers.settings.file import load_config
 from workers.settings.policy_script import run_script
 from workers.settings.sections import Config
 from workers.supervisor import signals, upgrade_state
-from workers.supervisor.generations import create_initial_slots
+from workers.supervisor.generations import create_initial_process_slots
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import LogOutput, SupervisorResources
 from workers.supervisor.signals import SupervisorPoller
@@ -64,7 +64,7 @@ def run_supervisor(config: Config, specs: list[ChildProcessSpec]) -> int:
     if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         return _supervise(
             _open_resources(config, systemd_notifier),
-            create_initial_slots(specs, config.listen.udp),
+            create_initial_process_slots(specs, config.listen.udp),
         )
     for spec in specs:
         # import now, while a failure can still roll back to the previous version

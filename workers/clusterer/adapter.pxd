@@ -11,6 +11,7 @@ cdef class ReplicationAdapter:
 
     cpdef SharedHashTable table_for_key(self, bytes key)
     cpdef tuple scan(self, long long cursor, Py_ssize_t limit)
-    cpdef bytes body_to_replicate(self, bytes key, bytes payload)
-    cpdef bint commit(self, bytes key, unsigned long long commit_stamp, bytes payload,
-                      bytes body) except -1
+    cpdef bytes encode_record_for_peers(self, bytes key, bytes stored_record)
+    cpdef bint write_merged_record(
+        self, bytes key, unsigned long long cas_token, bytes previous_record, bytes merged_record
+    ) except -1

@@ -27,13 +27,15 @@ class ReplicationAdapter:
         """
         return self.table.scan(cursor, limit)
 
-    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
+    def encode_record_for_peers(self, key: bytes, stored_record: bytes) -> bytes | None:
         """Return the form of a stored record that is sent to peers, or None if it is not
         replicated.
         """
-        return payload
+        return stored_record
 
-    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
+    def write_merged_record(
+        self, key: bytes, cas_token: int, previous_record: bytes | None, merged_record: bytes
+    ) -> bool:
         """Write a record received from a peer to the table.
 
         Return False if another process has changed the local record since it was read. If
@@ -41,9 +43,9 @@ class ReplicationAdapter:
 
         Args:
             key: The record's key.
-            commit_stamp: Identifies the version that was read (see `SharedHashTable.commit`).
-            payload: The stored record that is being replaced, or None if there is none.
-            body: The new record.
+            cas_token: Identifies the version that was read (see `SharedHashTable.commit`).
+            previous_record: The stored record that is being replaced, or None if there is none.
+            merged_record: The new record.
         """
         raise NotImplementedError
 

@@ -21,7 +21,7 @@ from proxy.shm import rate_limit_admin
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.little_endian import get_u16
 from proxy.shm.profile_counts import ProfileCountTracker
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import clusters_sharing_profile_counts
@@ -35,7 +35,7 @@ _MAX_PROFILE_TABLE_FRACTION_FOR_PEERS: Final = 0.7
 _PLACEHOLDER_PEER_START_EPOCH: Final = 1
 
 
-class ClusterCountExchange:
+class CallAndRateCountReplicator:
     """Shares dialog profile counts and rate-limit counts with the other nodes.
 
     Local counts are read from the shared tables and passed to each cluster. The counts of peers are
@@ -85,7 +85,7 @@ class ClusterCountExchange:
         if self._local_profile_counts is not None:
             self._publish_profile_counts(self._local_profile_counts)
 
-    def apply_counts_from_peers(self, now: int, wall: int) -> bool:
+    def apply_counts_from_peers(self, now: int, wall_time: int) -> bool:
         """Store the peers' dialog profile and rate-limit counts where the workers can read them.
 
         Return True if more received counts are waiting to be stored.
@@ -97,14 +97,14 @@ class ClusterCountExchange:
             )
             has_more |= len(updates) == COUNTS_FROM_PEERS_PER_BATCH
             if updates:
-                self._apply_updates(cluster, updates, now, wall)
+                self._apply_updates(cluster, updates, now, wall_time)
         return has_more
 
     def _apply_updates(
-        self, cluster: Cluster, updates: list[tuple[int, int, bytes, int]], now: int, wall: int
+        self, cluster: Cluster, updates: list[tuple[int, int, bytes, int]], now: int, wall_time: int
     ) -> None:
         dialog_peers = self._peers_replicating_dialogs()
-        expires_at = (wall + cluster.profile_and_rate_limit_counts.peer_count_ttl_ms) // 1000
+        expires_at = (wall_time + cluster.profile_and_rate_limit_counts.peer_count_ttl_ms) // 1000
         for node, kind, name, count in updates:
             if kind == COUNT_KIND_RATE_LIMIT:
                 rate_limit_admin.store_peer_request_count(
@@ -116,11 +116,11 @@ class ClusterCountExchange:
                 and node not in dialog_peers
             ):
                 self._store_profile_count(
-                    self._local_profile_counts, name, node, count, expires_at, wall // 1000
+                    self._local_profile_counts, name, node, count, expires_at, wall_time // 1000
                 )
 
     def _publish_rate_limit_counts(self, now: int) -> None:
-        counts = dict(rate_limit_admin.local_pipe_counts(self._rate_limit_table, now))
+        counts = dict(rate_limit_admin.local_request_counts_by_limiter(self._rate_limit_table, now))
         for cluster_id in self._rate_limit_cluster_ids:
             cluster = self._clusters.get(cluster_id)
             if cluster is None:
@@ -143,7 +143,7 @@ class ClusterCountExchange:
         The pipe may have been created on this node after those counts arrived.
         """
         for node in cluster.link_by_peer:
-            if count := cluster.profile_and_rate_limit_counts.count_from_peer(
+            if count := cluster.profile_and_rate_limit_counts.get_count_of_peer(
                 node, COUNT_KIND_RATE_LIMIT, name, now
             ):
                 rate_limit_admin.store_peer_request_count(
@@ -201,7 +201,7 @@ class ClusterCountExchange:
         try:
             can_store = profile_counts.can_store_count_from_peer(
                 key
-            ) and profile_counts.profile_table.store_count_from_peer(
+            ) and profile_counts.profile_table.store_peer_dialog_count(
                 key, node, _PLACEHOLDER_PEER_START_EPOCH, count, expires_at, now_s
             )
         except ShmError:  # the peer sends the count again
@@ -216,7 +216,7 @@ class LocalDialogProfileCounts:
     """
 
     def __init__(
-        self, profile_table: ProfileTable, active_call_counter: ActiveCallCounter | None
+        self, profile_table: DialogProfileTable, active_call_counter: ActiveCallCounter | None
     ) -> None:
         self.profile_table = profile_table
         self.published_counts: dict[bytes, int] = {}
@@ -246,7 +246,7 @@ class LocalDialogProfileCounts:
 
     def poll_changed_counts(self) -> dict[bytes, int]:
         """Return the dialog profile counts that have changed since the previous poll."""
-        changed = self._profile_change_tracker.changed_counts()
+        changed = self._profile_change_tracker.changed_dialog_counts()
         updates = {
             key: count
             for key, count in changed.items()
@@ -257,7 +257,7 @@ class LocalDialogProfileCounts:
         is_active_for_all = (
             True
             if self._active_call_counter is None
-            else self._active_call_counter.is_active_node_for_all_calls()
+            else self._active_call_counter.is_responsible_for_all_calls()
         )
         if is_active_for_all and self._was_active_for_all_calls:
             _apply_count_changes(self.published_counts, updates)
@@ -295,7 +295,7 @@ class ActiveCallCounter:
         self._scan_cursor = 0
         self._counts_of_scan_in_progress: Counter[bytes] = Counter()
 
-    def is_active_node_for_all_calls(self) -> bool | None:
+    def is_responsible_for_all_calls(self) -> bool | None:
         """Return True if this node is responsible for all replicated calls, and False if for none.
 
         Return None if each call must be checked individually. A node is responsible for a call if
@@ -304,12 +304,12 @@ class ActiveCallCounter:
         if not self._all_calls_have_sharing_tags:
             return None
         active_flags = {
-            self._cluster_state.is_active_for_tag(tag.encode())
+            self._cluster_state.is_sharing_tag_active_here(tag.encode())
             for tag in self._cluster_state.sharing_tags
         }
         return active_flags.pop() if len(active_flags) == 1 else None
 
-    def count_next_batch(self, table: ProfileTable) -> dict[bytes, int] | None:
+    def count_next_batch(self, table: DialogProfileTable) -> dict[bytes, int] | None:
         """Continue counting, per dialog profile value, the calls for which this node is active.
 
         Each step scans one batch of the profile table. Return the counts by profile key when the
@@ -331,10 +331,10 @@ class ActiveCallCounter:
         return dict(counts)
 
     def _is_active_node_for_call(self, did: bytes, dialog_hash: int) -> bool:
-        for _, payload, _ in self._dialog_table.bucket_records(dialog_hash):
+        for _, payload, _ in self._dialog_table.records_in_hash_bucket(dialog_hash):
             if is_record_well_formed(payload) and read_dialog_id(payload) == did:
                 tag = read_dialog_string(payload, SHARING_TAG_INDEX)
-                return self._cluster_state.is_responsible_for_record(
+                return self._cluster_state.is_this_node_responsible(
                     tag, get_u16(payload, OWNER_NODE_OFFSET)
                 )
         return False

@@ -9,7 +9,7 @@ from proxy.storage.queries import (
     QueryKind,
     QueryStatus,
     StorageQuery,
-    decode_result_part,
+    decode_query_result_chunk,
     encode_storage_query,
 )
 from workers.clusterer.nodes import parse_node_rows
@@ -87,7 +87,7 @@ class NodeListLoader:
         if message[:1] != bytes((InternalMessage.STORAGE_RESULT,)):
             return False
         try:
-            part = decode_result_part(message[1:])
+            part = decode_query_result_chunk(message[1:])
         except ValueError:
             return True
         if part.query_id != self._query_id or not self._needs_database_query:
@@ -120,7 +120,7 @@ class NodeListLoader:
             topology.saved_state.node_rows = rows
             topology.saved_state.write()
         if self._waiting_reload_command_ids:  # an operator's reload, not the startup
-            self._command_executor.clear_node_removals()
+            self._command_executor.discard_saved_remove_node_commands()
         topology.set_nodes(nodes)
         self._command_executor.replay_saved_commands()
         node_id = topology.process_context.config.node.id

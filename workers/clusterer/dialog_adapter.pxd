@@ -3,7 +3,7 @@ cimport cython
 from proxy.dialog.fields cimport list_profile_keys
 from proxy.dialog.profiles cimport DialogProfiles
 from proxy.dialog.record cimport (
-    dialog_counter_increment, is_record_well_formed, read_dialog_id, read_dialog_string,
+    packed_early_and_active_count, is_record_well_formed, read_dialog_id, read_dialog_string,
 )
 from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte
@@ -23,11 +23,12 @@ cdef class DialogReplicationAdapter(ReplicationAdapter):
     cdef DialogProfiles _profiles
     cdef object _counters
 
-    cpdef bytes body_to_replicate(self, bytes key, bytes payload)
+    cpdef bytes encode_record_for_peers(self, bytes key, bytes stored_record)
     @cython.locals(next_check_at="unsigned int", gauge_increment="unsigned int",
                    old_memberships=list, new_memberships=list, is_done=bint)
-    cpdef bint commit(self, bytes key, unsigned long long commit_stamp, bytes payload,
-                      bytes body) except -1
+    cpdef bint write_merged_record(
+        self, bytes key, unsigned long long cas_token, bytes previous_record, bytes merged_record
+    ) except -1
     cdef bint _is_stale_call(self, bytes key, bytes body) except -1
     @cython.locals(tombstone=bytearray)
     cdef _end_stale_call(self, bytes key, bytes body)

@@ -19,11 +19,11 @@ from proxy.dialog.layout import (
     REPLICATION_VERSION_OFFSET,
     STATE_OFFSET,
 )
-from proxy.dialog.peer_sync import is_stale_peer_call, make_stale_call_tombstone
+from proxy.dialog.peer_sync import is_replica_of_long_ended_call, make_tombstone_for_ended_call
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import (
-    dialog_counter_increment,
     is_record_well_formed,
+    packed_early_and_active_count,
     read_dialog_id,
     read_dialog_string,
 )
@@ -70,41 +70,46 @@ class DialogReplicationAdapter(ReplicationAdapter):
         self._profiles = profiles
         self._counters = counters
 
-    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
+    def encode_record_for_peers(self, key: bytes, stored_record: bytes) -> bytes | None:
         """Return the dialog record to send to peers, or None if the record is invalid.
 
         An invalid record would make a peer reject the whole frame.
         """
-        if self.codec.is_valid_key(key) and self.codec.is_valid_body(payload):
-            return payload
+        if self.codec.is_valid_key(key) and self.codec.is_valid_body(stored_record):
+            return stored_record
         self._counters.add(CORRUPT_SHM_RECORDS, 1)
         return None
 
-    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
+    def write_merged_record(
+        self, key: bytes, cas_token: int, previous_record: bytes | None, merged_record: bytes
+    ) -> bool:
         """Store a replicated dialog record and update the dialog's profile memberships.
 
         New profiles are joined before the record is committed, and old ones are left afterwards. A
         crash in between thus leaves an extra member, which is cleaned up later, and never a missing
         one.
         """
-        next_check_at = get_u32(body, NEXT_TIMER_CHECK_AT_S_OFFSET)
-        gauge_increment = dialog_counter_increment(body[STATE_OFFSET])
-        if payload is None and get_u32(body, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL:
+        next_check_at = get_u32(merged_record, NEXT_TIMER_CHECK_AT_S_OFFSET)
+        gauge_increment = packed_early_and_active_count(merged_record[STATE_OFFSET])
+        if (
+            previous_record is None
+            and get_u32(merged_record, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL
+        ):
             next_check_at = 0  # the timekeeper applies it
-        elif payload is None and self._is_stale_call(key, body):
-            self._end_stale_call(key, body)
+        elif previous_record is None and self._is_stale_call(key, merged_record):
+            self._end_stale_call(key, merged_record)
             return False  # the tombstone counts as a local change, and is sent to the peer
-        if payload is None or not is_record_well_formed(payload):
-            payload = _EMPTY_RECORD
-        if _profile_membership_key(payload) == _profile_membership_key(body):
-            return self.table.commit(key, commit_stamp, body, next_check_at, gauge_increment)
+        if previous_record is None or not is_record_well_formed(previous_record):
+            previous_record = _EMPTY_RECORD
+        if _profile_membership_key(previous_record) == _profile_membership_key(merged_record):
+            return self.table.commit(key, cas_token, merged_record, next_check_at, gauge_increment)
         old_memberships, new_memberships = (
-            self._profile_memberships(payload),
-            self._profile_memberships(body),
+            self._profile_memberships(previous_record),
+            self._profile_memberships(merged_record),
         )
         now = wall_ms() // 1_000
         self._join_profiles(new_memberships, old_memberships, self.table.hash_key(key), now)
-        is_done = self.table.commit(key, commit_stamp, body, next_check_at, gauge_increment)
+        is_done = self.table.commit(key, cas_token, merged_record, next_check_at, gauge_increment)
         self._leave_profiles(
             old_memberships if is_done else new_memberships,
             new_memberships if is_done else old_memberships,
@@ -117,10 +122,12 @@ class DialogReplicationAdapter(ReplicationAdapter):
         belongs to a call that has already ended. This is inferred from the dialog's creation time.
         """
         is_new = get_u64(body, CREATED_MS_OFFSET) + _MIN_STALE_CALL_AGE_MS > wall_ms()
-        return not is_new and is_stale_peer_call(key, body, self.get_stale_call_cutoff_ms())
+        return not is_new and is_replica_of_long_ended_call(
+            key, body, self.get_stale_call_cutoff_ms()
+        )
 
     def _end_stale_call(self, key: bytes, body: bytes) -> None:
-        tombstone = make_stale_call_tombstone(body)
+        tombstone = make_tombstone_for_ended_call(body)
         put_u16(tombstone, OWNER_NODE_OFFSET, self._node)
         version = HybridClock().next_version(wall_ms(), get_u64(body, REPLICATION_VERSION_OFFSET))
         put_u64(tombstone, REPLICATION_VERSION_OFFSET, version)

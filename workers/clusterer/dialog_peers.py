@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.peer_watch import PeerDialogSyncTracker
+from proxy.cluster.peer_watch import DialogReplicationMonitor
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.limits.counters import REQUESTS_RECEIVED, RESPONSES_RECEIVED
@@ -23,14 +23,14 @@ _PEER_STATE_PUBLISH_INTERVAL_MS: Final = 500
 _HEARTBEAT_CHECK_INTERVAL_MS: Final = 50
 
 
-class DialogPeerStatePublisher:
+class DialogSyncStatusPublisher:
     """Tracks whether the peer nodes' copies of the dialog table are in sync with this node's, and
     writes the result to shared memory for the other processes.
     """
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._process_context = topology.process_context
-        self._sync_trackers: list[PeerDialogSyncTracker] = []
+        self._sync_trackers: list[DialogReplicationMonitor] = []
         self._next_publish_at = self._next_heartbeat_check_at = 0
         topology.cluster_created_callbacks.append(self._start_tracking_dialog_sync)
 
@@ -43,11 +43,11 @@ class DialogPeerStatePublisher:
         )
         if isinstance(adapter, DialogReplicationAdapter):
             wait_ms = self._process_context.config.cluster.peer_wait_seconds * 1_000
-            self._sync_trackers.append(PeerDialogSyncTracker(cluster, wait_ms))
+            self._sync_trackers.append(DialogReplicationMonitor(cluster, wait_ms))
             adapter.get_stale_call_cutoff_ms = self._stale_call_cutoff_ms
             self._next_publish_at = self._next_heartbeat_check_at = 0
 
-    def tick(self, now: int, wall: int) -> None:
+    def tick(self, now: int, wall_time: int) -> None:
         """Publish whether the peers' dialogs are in sync, at most twice a second.
 
         Also align the clock for call durations (`SteadyClock`) with the peers.
@@ -58,7 +58,7 @@ class DialogPeerStatePublisher:
         self._next_heartbeat_check_at = now + _HEARTBEAT_CHECK_INTERVAL_MS
         assert tables.cluster_state is not None
         previous_state = tables.cluster_state.peer_sync_state()
-        is_late = any(watch.is_heartbeat_late(now) for watch in self._sync_trackers)
+        is_late = any(watch.is_any_peer_heartbeat_late(now) for watch in self._sync_trackers)
         if now < self._next_publish_at and not (is_late and previous_state == PEERS_IN_SYNC):
             return
         assert tables.dialogs is not None
@@ -66,7 +66,7 @@ class DialogPeerStatePublisher:
         messages = sum(
             map(tables.process_table.counter_total, (REQUESTS_RECEIVED, RESPONSES_RECEIVED))
         )
-        state = max(watch.update(now, messages) for watch in self._sync_trackers)
+        state = max(watch.evaluate_sync_state(now, messages) for watch in self._sync_trackers)
         if (state == PEERS_IN_SYNC) != (previous_state in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
             is_in_sync = state == PEERS_IN_SYNC
             self._process_context.log.info(
@@ -77,14 +77,14 @@ class DialogPeerStatePublisher:
         )
         if all(watch.has_all_peer_changes for watch in self._sync_trackers):
             replicated_ms = min(
-                self._replicated_until_ms(watch.cluster, wall) for watch in self._sync_trackers
+                self._replicated_until_ms(watch.cluster, wall_time) for watch in self._sync_trackers
             )
-            DialogReplicationTimestamps(tables.dialogs).on_synced(
-                wall, replicated_ms, self._peers_hash
+            DialogReplicationTimestamps(tables.dialogs).on_dialogs_synced_with_peers(
+                wall_time, replicated_ms, self._peers_hash
             )
         clock = SteadyClock(tables.dialogs)
         clock.advance_to_match_peer_node(
-            self._sync_trackers[0].dialog_clock_correction_ms(
+            self._sync_trackers[0].clock_offset_to_cluster_ms(
                 self._process_context.config.dialog.sharing_tag, now
             )
         )
@@ -93,16 +93,16 @@ class DialogPeerStatePublisher:
 
     @property
     def _peers_hash(self) -> int:
-        return sum(watch.peer_ids_hash for watch in self._sync_trackers)
+        return sum(watch.cluster_membership_hash for watch in self._sync_trackers)
 
     @staticmethod
-    def _replicated_until_ms(cluster: Cluster, wall: int) -> int:
+    def _replicated_until_ms(cluster: Cluster, wall_time: int) -> int:
         """Return the wall time up to which dialogs have been replicated to all nodes.
 
         The result is at most the current time minus the permitted clock skew between nodes.
         """
         replicated_ms = version_timestamp_ms(cluster.replication.fully_replicated_version())
-        return max(0, min(replicated_ms, wall - cluster.settings.max_clock_lead_ms))
+        return max(0, min(replicated_ms, wall_time - cluster.settings.max_clock_lead_ms))
 
     def _stale_call_cutoff_ms(self) -> int:
         """Return the time before which all dialogs are known to have been replicated to this node.

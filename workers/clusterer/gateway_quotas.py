@@ -25,7 +25,7 @@ from proxy.errors import ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE_FIELD, OVER_CALL_LIMIT_COUNTER, GatewayTable
 from proxy.shm.little_endian import get_u16
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 
@@ -40,11 +40,13 @@ _NODE_ID_OFFSET_IN_DIALOG_ID: Final = 12
 class GatewayChannelCounters:
     """Access to this node's gateway channel quotas and usage in shared memory.
 
-    The cluster's quota protocol uses it, as its `ChannelCounters`, to read the calls per gateway
-    and to set the quotas that workers enforce.
+    The cluster's quota protocol uses it, as its `GatewayCallCounters`, to read the calls per
+    gateway and to set the quotas that workers enforce.
     """
 
-    def __init__(self, process_context: ChildProcessContext, profile_table: ProfileTable) -> None:
+    def __init__(
+        self, process_context: ChildProcessContext, profile_table: DialogProfileTable
+    ) -> None:
         self._process_context = process_context
         self._profile_table = profile_table
         self._gateway_table: GatewayTable = process_context.tables.gateways
@@ -57,14 +59,16 @@ class GatewayChannelCounters:
         self._quota_by_gateway: dict[bytes, int] = {}  # quotas as stored for the workers
         # quotas that could not be stored yet
         self._quota_to_retry_storing_by_gateway: dict[bytes, int] = {}
-        self._call_count_scanner = GatewayCallCountScanner(
+        self._call_count_scanner = BackgroundGatewayCallCounter(
             profile_table, process_context.config.node.id
         )
 
-    def gateway_usage(self, departed_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
+    def active_calls_by_gateway(
+        self, offline_nodes: frozenset[int]
+    ) -> dict[bytes, GatewayUsage] | None:
         """Return this node's usage of each gateway that has a concurrent call limit, by name.
 
-        `departed_nodes` are the nodes that no longer route calls; their remaining calls are counted
+        `offline_nodes` are the nodes that no longer route calls; their remaining calls are counted
         separately. A background scan counts them, and the result is None until that scan has
         completed for the current gateways and departed nodes.
         """
@@ -84,7 +88,7 @@ class GatewayChannelCounters:
             for n, limit in limits.items()
             if limit < UNLIMITED_QUOTA or n in self._quota_by_gateway
         }
-        if not self._call_count_scanner.tick(frozenset(limits), departed_nodes, time.monotonic()):
+        if not self._call_count_scanner.tick(frozenset(limits), offline_nodes, time.monotonic()):
             return None
         for name, quota in list(self._quota_to_retry_storing_by_gateway.items()):
             self.set_quota(name, quota)
@@ -106,7 +110,7 @@ class GatewayChannelCounters:
         channels_elsewhere = COUNT_WHEN_QUOTA_IS_FULL - min(quota, UNLIMITED_QUOTA)
         now = int(time.time())
         try:
-            self._profile_table.store_count_from_peer(
+            self._profile_table.store_peer_dialog_count(
                 gateway_quota_key(name),
                 OTHER_NODES_PLACEHOLDER_NODE_ID,
                 1,
@@ -159,7 +163,7 @@ class GatewayChannelCounters:
         return max(0, rejections - previous)
 
 
-class GatewayCallCountScanner:
+class BackgroundGatewayCallCounter:
     """Background scan of the calls through gateways that have a call limit.
 
     It counts the calls of dead nodes. It also assigns a channel (one unit of the gateway's call
@@ -175,7 +179,7 @@ class GatewayCallCountScanner:
     RESCAN_INTERVAL_S: Final = 5.0
     RESCAN_PERIOD_AFTER_UPGRADE_S: Final = 60.0
 
-    def __init__(self, members: ProfileTable, node: int) -> None:
+    def __init__(self, members: DialogProfileTable, node: int) -> None:
         self.orphaned_call_count_by_gateway: Counter[bytes] = Counter()
         self._profile_table = members
         self._own_node_id = node

@@ -17,7 +17,11 @@ from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.impairments import NodeImpairmentSeverity, list_impairments, worst_severity
+from workers.runtime.health_problems import (
+    HealthProblemSeverity,
+    list_health_problems,
+    worst_severity,
+)
 
 FAILOVER_DELAY_MS: Final = 3_000  # time for a peer to notice a fault that both nodes have
 PEER_TAKEOVER_TIMEOUT_MS: Final = 10_000  # time for a peer to take the virtual IP
@@ -25,7 +29,7 @@ _PEER_HEALTH_REPORT_TTL_MS: Final = 3_000  # an impaired node repeats its severi
 FAILOVER_RETRY_DELAY_MS: Final = 600_000  # delay after a handover that no peer accepted
 
 
-def _local_impairment_severity(process_context: ChildProcessContext) -> NodeImpairmentSeverity:
+def _local_problem_severity(process_context: ChildProcessContext) -> HealthProblemSeverity:
     """Return the severity of this node's worst fault, which is compared with the peers' to decide
     on a failover.
     """
@@ -34,10 +38,10 @@ def _local_impairment_severity(process_context: ChildProcessContext) -> NodeImpa
         orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
     )
     if tables.worker_table.is_stopping:
-        return NodeImpairmentSeverity.STOPPING
+        return HealthProblemSeverity.STOPPING
     if storage.get("away") and config.auth.enabled:  # only cached credentials still work
-        return NodeImpairmentSeverity.NO_SERVICE
-    return worst_severity(list_impairments(storage, tables.periodic_task_runs))
+        return HealthProblemSeverity.NO_SERVICE
+    return worst_severity(list_health_problems(storage, tables.periodic_task_runs))
 
 
 class FailoverDecider:
@@ -49,9 +53,9 @@ class FailoverDecider:
         self._failover_due_at: int | None = None  # None while no peer is healthier
         self._peer_takeover_deadline = 0
 
-    def update(
+    def choose_failover_target_node(
         self,
-        local_severity_level: int,
+        local_fault_severity: int,
         severity_by_peer: dict[int, int],
         is_peer_active: bool | None,
         now: int,
@@ -59,8 +63,8 @@ class FailoverDecider:
         """Return the ID of the healthier peer that should take over from this node, or 0 for none.
 
         Args:
-            local_severity_level: The severity of this node's worst fault, a
-                `NodeImpairmentSeverity`.
+            local_fault_severity: The severity of this node's worst fault, a
+                `HealthProblemSeverity`.
             severity_by_peer: The severities of the reachable, synchronised peers, by node ID.
             is_peer_active: Whether a peer has the virtual IP. None if that is unknown because no
                 sharing tag is tied to a virtual IP.
@@ -68,11 +72,11 @@ class FailoverDecider:
         """
         severity, healthiest_node = min(
             ((peer_severity, node) for node, peer_severity in severity_by_peer.items()),
-            default=(local_severity_level, 0),
+            default=(local_fault_severity, 0),
         )
         if (
-            severity >= local_severity_level
-            or local_severity_level == NodeImpairmentSeverity.STOPPING
+            severity >= local_fault_severity
+            or local_fault_severity == HealthProblemSeverity.STOPPING
         ):
             self._failover_due_at = None
             return 0
@@ -89,7 +93,7 @@ class FailoverDecider:
         return healthiest_node if now >= self._failover_due_at else 0
 
 
-class NodeHealthExchange:
+class NodeHealthGossip:
     """Exchanges the severity of local faults with the peer nodes, to decide whether to fail over.
 
     Only an impaired node sends HEALTH frames, so a peer that sends none, such as one of an earlier
@@ -125,7 +129,7 @@ class NodeHealthExchange:
         cluster = self._clusters_by_id.get(settings.id)
         if cluster is None:
             return 0
-        local_severity_level, peers = _local_impairment_severity(self._process_context), {}
+        local_severity_level, peers = _local_problem_severity(self._process_context), {}
         for node, link in cluster.link_by_peer.items():
             if local_severity_level:
                 cluster.outbox.send_frame(link, FrameKind.HEALTH, 0, bytes((local_severity_level,)))
@@ -136,12 +140,12 @@ class NodeHealthExchange:
                 and heartbeat.has_completed_initial_sync
             ):
                 severity, expires_at = self._severity_and_expiry_by_peer.get(node, (0, 0))
-                peers[node] = severity if now < expires_at else NodeImpairmentSeverity.NONE
+                peers[node] = severity if now < expires_at else HealthProblemSeverity.NONE
         virtual_ip_tags = [name for name, tag in settings.tags.items() if tag.address is not None]
         is_peer_active = all(
             cluster.sharing_tags.get(name).active_node in peers for name in virtual_ip_tags
         )
-        successor = self._failover_decider.update(
+        successor = self._failover_decider.choose_failover_target_node(
             local_severity_level, peers, is_peer_active if virtual_ip_tags else None, now
         )
         if successor and not self._takeover_node_id:

@@ -26,7 +26,7 @@ MAX_QUEUED_HISTORY_EVENTS: Final = 10_000
 _HISTORY_EVENTS_PER_BATCH: Final = 100
 
 
-class ProvisioningSyncForwarder:
+class DatabaseSyncRelay:
     """Relays provisioning replication messages between the storage processes of the nodes.
 
     The messages concern provisioned database rows, such as users, domains and gateways.

@@ -101,7 +101,7 @@ class ClusterCommandExecutor:
                 with suppress(ClusterCommandError, TypeError):
                     self._handler_by_command_name[name](**arguments)
 
-    def clear_node_removals(self) -> None:
+    def discard_saved_remove_node_commands(self) -> None:
         """Discard the saved `clusterer_remove_node` commands after the node list has been reloaded,
         so that they are not replayed.
         """
@@ -149,7 +149,7 @@ class ClusterCommandExecutor:
                 return
         for kind in self._topology.replicated_counter_types(cluster):
             if OPENSIPS_CAPABILITY_BY_COUNTER_TYPE[kind] == capability:
-                local_cluster.profile_and_rate_limit_counts.set_exchange_enabled(kind, status)
+                local_cluster.profile_and_rate_limit_counts.set_replication_enabled(kind, status)
                 return
         raise ClusterCommandError("Capability not found")
 

@@ -15,11 +15,11 @@ from proxy.cluster.cluster import Cluster
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_CLUSTER
 from workers.clusterer import saved_state
 from workers.clusterer.bus import ClusterBus
-from workers.clusterer.counts import ClusterCountExchange
+from workers.clusterer.counts import CallAndRateCountReplicator
 from workers.clusterer.credential_sync import CredentialCacheInvalidator
 from workers.clusterer.database_nodes import NodeListLoader
-from workers.clusterer.dialog_peers import DialogPeerStatePublisher
-from workers.clusterer.message_relays import HistoryEventForwarder, ProvisioningSyncForwarder
+from workers.clusterer.dialog_peers import DialogSyncStatusPublisher
+from workers.clusterer.message_relays import DatabaseSyncRelay, HistoryEventForwarder
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import ClusterCommandExecutor
 from workers.clusterer.poller import ZmqEpollPoller
@@ -57,7 +57,7 @@ MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES: Final = 8  # records per iteration that co
 CPU_TIME_BEFORE_YIELDING_NS: Final = 300_000  # CPU time after which the process yields
 
 
-class ReplicationLoopPacer:
+class ReplicationThrottle:
     """Pacing for the clusterer's main loop, so that record changes are replicated in batches.
 
     It limits how often a replication step (tick) runs and computes how long to sleep under load.
@@ -119,17 +119,19 @@ class ClustererProcess:
         self.table_change_ring_eventfd = process_context.eventfds_of_change_readers[
             CHANGE_LOG_READER_ID_FOR_CLUSTER
         ]
-        self.state_kept_across_restarts = saved_state.load_saved_state(process_context, wall_ms())
+        self.state_kept_across_restarts = saved_state.load_clusterer_state_file(
+            process_context, wall_ms()
+        )
         key = config.cluster.key_file
         secret = None if config.cluster.insecure or key is None else read_cluster_secret_key(key)
         self.bus = ClusterBus(config.node.id, config.cluster.bind, secret)
         self.cluster_topology = ClusterTopology(
             process_context, self.bus, self.state_kept_across_restarts, self.request_immediate_tick
         )
-        self.relay_for_provisioning_messages = ProvisioningSyncForwarder(self.cluster_topology)
+        self.relay_for_provisioning_messages = DatabaseSyncRelay(self.cluster_topology)
         self.relay_for_history_events = HistoryEventForwarder(self.cluster_topology)
         self.credential_invalidator = CredentialCacheInvalidator(self.cluster_topology)
-        self.publisher_of_dialog_sync_state = DialogPeerStatePublisher(self.cluster_topology)
+        self.publisher_of_dialog_sync_state = DialogSyncStatusPublisher(self.cluster_topology)
         self.clusters_by_id, self.replicated_table_stores = (
             self.cluster_topology.clusters,
             self.cluster_topology.table_stores,
@@ -143,10 +145,10 @@ class ClustererProcess:
             self.cluster_topology, self.command_executor.error_by_command_id
         )
         self.sharing_tag_manager = SharingTagManager(process_context, self.clusters_by_id)
-        self.syncer_of_profile_and_rate_counts = ClusterCountExchange(
+        self.syncer_of_profile_and_rate_counts = CallAndRateCountReplicator(
             process_context, self.clusters_by_id
         )
-        self.replication_loop_pacer = ReplicationLoopPacer()
+        self.replication_loop_pacer = ReplicationThrottle()
         self.should_yield_cpu = False  # busy enough that the CPU should be yielded
         self.next_tick_at = self.next_status_report_at = self.next_sharing_tag_check_at = (
             self.next_profile_and_rate_sync_at
@@ -175,8 +177,8 @@ class ClustererProcess:
         for fd in (self.table_change_ring_eventfd, self.mailbox.eventfd, process_context.wakeup_fd):
             # edge-triggered, because they are never read
             self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)
-        if self.sharing_tag_manager.address_watch_fd >= 0:
-            self.bus.poller.register(self.sharing_tag_manager.address_watch_fd)
+        if self.sharing_tag_manager.ip_address_monitor_fd >= 0:
+            self.bus.poller.register(self.sharing_tag_manager.ip_address_monitor_fd)
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare to reload the cluster's node list and keys. Return the function that applies the
@@ -188,7 +190,7 @@ class ClustererProcess:
         def commit() -> None:
             self.cluster_topology.peer_public_keys = dict(cluster.peer_keys)
             if nodes is not None:
-                self.command_executor.clear_node_removals()
+                self.command_executor.discard_saved_remove_node_commands()
             self.cluster_topology.set_nodes(self.cluster_topology.nodes if nodes is None else nodes)
 
         return commit
@@ -213,7 +215,7 @@ class ClustererProcess:
         if sleep_ms:
             self.next_tick_at = 0
             return self.poller_for_shutdown_events.poll(sleep_ms) or self.bus.poller.poll(0)
-        poll_timeout = self.arm_wakeups_and_get_poll_timeout_ms()
+        poll_timeout = self.prepare_poll_timeout_ms()
         if poll_timeout == 0 and self.should_yield_cpu:
             yield_cpu()
         return self.bus.poller.poll(poll_timeout)
@@ -236,7 +238,7 @@ class ClustererProcess:
         )
         return 0 if is_peer_waiting else sleep_ms  # the peer is waiting for snapshot frames
 
-    def arm_wakeups_and_get_poll_timeout_ms(self) -> int:
+    def prepare_poll_timeout_ms(self) -> int:
         """Return how many ms the main loop may wait for events.
 
         If it will sleep, other processes are asked to wake it when they send a message or change a
@@ -263,7 +265,7 @@ class ClustererProcess:
         if not all(store.has_read_all_changes for store in self.replicated_table_stores):
             return False
         return self.table_change_ring.request_reader_wakeup(
-            CHANGE_LOG_READER_ID_FOR_CLUSTER, self.replicated_table_stores[0].change_ring_position
+            CHANGE_LOG_READER_ID_FOR_CLUSTER, self.replicated_table_stores[0].position_in_change_log
         )
 
     def run_iteration(self, ready_sockets: Container[object]) -> None:
@@ -278,7 +280,7 @@ class ClustererProcess:
                 self.next_tick_at, max(now, self.replication_loop_pacer.next_tick_at)
             )
         if (
-            self.sharing_tag_manager.address_watch_fd in ready_sockets
+            self.sharing_tag_manager.ip_address_monitor_fd in ready_sockets
             or now >= self.next_sharing_tag_check_at
         ):
             self._check_sharing_tags(now)
@@ -291,7 +293,7 @@ class ClustererProcess:
                 self.next_tick_at, max(deadline, self.replication_loop_pacer.next_tick_at)
             )
             self.sharing_tag_manager.publish_tag_states()
-            self.has_no_pending_tag_failover = self.sharing_tag_manager.has_no_pending_tag_failover
+            self.has_no_pending_tag_failover = self.sharing_tag_manager.are_all_tags_stable
             if not self.has_no_pending_tag_failover:
                 self.next_sharing_tag_check_at = min(
                     self.next_sharing_tag_check_at, now + _SHARING_TAG_CHECK_INTERVAL_MS
@@ -301,7 +303,7 @@ class ClustererProcess:
             self.tick(now)
         self.send_frames()
         # wake the readers of changes received from peers
-        self.process_context.waker_for_table_change_readers.wake()
+        self.process_context.waker_for_table_change_readers.wake_readers()
         is_idle = self.is_idle
         self.max_delay_of_periodic_work_ms = (
             _IDLE_TICK_INTERVAL_MS if is_idle and self.has_no_pending_tag_failover else 0
@@ -419,7 +421,7 @@ class ClustererProcess:
         self.publisher_of_dialog_sync_state.tick(now, wall_ms())
         if self.sharing_tag_manager.tick(now, wall_ms()):
             self.next_tick_at = 0
-        self.has_no_pending_tag_failover = self.sharing_tag_manager.has_no_pending_tag_failover
+        self.has_no_pending_tag_failover = self.sharing_tag_manager.are_all_tags_stable
         self.next_sharing_tag_check_at = now + (
             _IDLE_PERIODIC_CHECK_INTERVAL_MS
             if self.has_no_pending_tag_failover

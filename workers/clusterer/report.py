@@ -14,10 +14,10 @@ from proxy.cluster.cluster import Cluster
 from proxy.errors import ShmError
 from proxy.limits import counters as counter_ids
 from proxy.shm.history import EventKind, HistoryEvent
-from workers.clusterer.handover import NodeHealthExchange
+from workers.clusterer.handover import NodeHealthGossip
 from workers.clusterer.saved_state import WRITE_RETRY_DELAY_MS
 from workers.clusterer.topology import ClusterTopology
-from workers.runtime.impairments import STATUS_KEY_FOR_HEALTHIER_NODE_ID
+from workers.runtime.health_problems import STATUS_KEY_FOR_HEALTHIER_NODE_ID
 from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
@@ -70,13 +70,13 @@ class ClusterStatusReporter:
             topology.process_context.process_table_row
         )
         self._last_reported_counter_values: dict[int, Counter[str]] = {}
-        self._health_exchange_with_peers = NodeHealthExchange(topology)
+        self._health_exchange_with_peers = NodeHealthGossip(topology)
         self._next_save_retry_at = 0
         self._startup_grace_ends_at = -1
         self._has_never_seen_any_peer = False  # this node has never seen a peer
         self._last_logged_at_by_warning: dict[tuple[object, ...], int] = {}
 
-    def tick(self, now: int, wall: int) -> None:
+    def tick(self, now: int, wall_time: int) -> None:
         """Update the cluster statistics, log new cluster events, save the clusterer's state file
         and write the status report that `sipherd ctl` reads.
         """
@@ -92,8 +92,8 @@ class ClusterStatusReporter:
         for node in topology.peer_connections.pop_peers_that_rejected_our_auth():
             self._warn_rate_limited(now, "this node is refused", by=node)
         self._save_sync_state(now)
-        self._log_peer_changes(now, wall)
-        self._write_status_to_shared_memory(now, wall)
+        self._log_peer_changes(now, wall_time)
+        self._write_status_to_shared_memory(now, wall_time)
 
     def _warn_rate_limited(self, now: int, event: str, **fields: object) -> None:
         """Log a warning at most once a minute, because a rejected peer retries every 2 seconds."""
@@ -139,7 +139,7 @@ class ClusterStatusReporter:
             saved_state.synced_clusters = synced
             saved_state.write()
 
-    def _log_peer_changes(self, now: int, wall: int) -> None:
+    def _log_peer_changes(self, now: int, wall_time: int) -> None:
         """Add a history event for each peer that has become unreachable or reachable again,
         including changes during a restart of this node.
         """
@@ -166,18 +166,18 @@ class ClusterStatusReporter:
         for node in sorted(lost | reachable - was_reachable):
             kind = EventKind.NODE_LOST if node in lost else EventKind.NODE_BACK
             self._topology.process_context.log.add_to_event_history(
-                HistoryEvent(kind, wall, b"node %d" % node)
+                HistoryEvent(kind, wall_time, b"node %d" % node)
             )
         if sorted(reachable) != saved_state.reachable_peers:
             saved_state.reachable_peers = sorted(reachable)
             saved_state.write()
 
-    def _write_status_to_shared_memory(self, now: int, wall: int) -> None:
+    def _write_status_to_shared_memory(self, now: int, wall_time: int) -> None:
         topology = self._topology
         page = topology.process_context.tables.cluster_status
         assert page is not None
         page_data: dict[str, Any] = {
-            "at": wall,
+            "at": wall_time,
             "epoch": topology.saved_state.start_epoch,
             "answers": self._control_command_results,
             STATUS_KEY_FOR_HEALTHIER_NODE_ID: self._health_exchange_with_peers.tick(now),

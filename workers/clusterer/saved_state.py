@@ -82,7 +82,9 @@ class ClustererSavedState:
         path.rename(self.file)
 
 
-def load_saved_state(process_context: ChildProcessContext, wall: int) -> ClustererSavedState:
+def load_clusterer_state_file(
+    process_context: ChildProcessContext, wall_time: int
+) -> ClustererSavedState:
     """Load the clusterer's state file at startup, keeping only the parts that are still valid.
 
     The state is then saved again with a higher epoch, the number that identifies this run of the
@@ -92,9 +94,9 @@ def load_saved_state(process_context: ChildProcessContext, wall: int) -> Cluster
     saved = _read_state_file(file)
     epoch, cluster_state = saved.get("epoch"), process_context.tables.cluster_state
     saved_epoch = epoch if isinstance(epoch, int) and epoch < MAX_START_EPOCH else 0
-    last_epoch = 0 if cluster_state is None else cluster_state.clusterer_run_id()
+    last_epoch = 0 if cluster_state is None else cluster_state.clusterer_instance_id()
     saved_state = ClustererSavedState(
-        process_context, file, max(saved_epoch + 1, last_epoch + 1, wall)
+        process_context, file, max(saved_epoch + 1, last_epoch + 1, wall_time)
     )
     if last_epoch:  # only the clusterer has restarted, not the server
         saved_state.operator_commands_in_effect = _parse_commands(saved.get("standing"))

@@ -3,8 +3,8 @@ from libc.stdint cimport uint64_t
 
 from proxy.versions.record_codec cimport RecordCodec, merge_peer_record
 from proxy.cluster.change_encoder cimport ChangeEncoder
-from proxy.shm.change_reader cimport ChangeReader
-from proxy.shm.changes cimport TableChangeRing
+from proxy.shm.change_reader cimport TableChangeLogReader
+from proxy.shm.changes cimport ChangeLogRingBuffer
 from proxy.shm.table cimport SharedHashTable
 from workers.clusterer.adapter cimport ReplicationAdapter
 
@@ -21,12 +21,14 @@ cdef class ReplicatedTableStore:
     cdef readonly tuple tables
     cdef list _adapters_of_all_tables
     cdef readonly bytes record_body_before_last_merge
-    cdef ChangeReader _change_reader
+    cdef TableChangeLogReader _change_reader
     cdef set _ring_positions_of_own_writes
 
-    @cython.locals(reader=ChangeReader, ring=TableChangeRing, keys=list, state=int, table=int,
-                   adapter=ReplicationAdapter, count=Py_ssize_t)
-    cpdef Py_ssize_t read_changes(
+    @cython.locals(
+        reader=TableChangeLogReader, ring=ChangeLogRingBuffer, keys=list, state=int, table=int,
+        adapter=ReplicationAdapter, count=Py_ssize_t
+    )
+    cpdef Py_ssize_t encode_unread_changes(
         self, Py_ssize_t limit, long long now, ChangeEncoder encoder
     ) except -2
     @cython.locals(table=SharedHashTable, key=bytes, payload=bytes)
@@ -39,10 +41,10 @@ cdef class ReplicatedTableStore:
     @cython.locals(keys=list, adapter=ReplicationAdapter, table=int, key=bytes)
     cpdef int prefetch_into_cpu_cache(self, list records) except -1
     @cython.locals(adapter=ReplicationAdapter, records=SharedHashTable, payload=bytes,
-                   commit_stamp=uint64_t,
+                   cas_token=uint64_t,
                    local=bytes,
                    merged=bytes, _=int)
-    cpdef bytes merge_peer_record(self, int table, bytes key, bytes body, cutoffs)
+    cpdef bytes merge_peer_record(self, int table, bytes key, bytes body, expiry_cutoffs)
     @cython.locals(adapter=ReplicationAdapter, table_index="long long", next_position="long long",
                    key=bytes, payload=bytes, body=bytes, records=list)
     cpdef tuple scan_records(self, long long cursor, Py_ssize_t limit)

@@ -9,12 +9,12 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import ReplicatedRecord
 from proxy.cluster.store import CHANGES_LOST_SENTINEL, RecordExpiryCutoffs
 from proxy.errors import LockTimeout
-from proxy.shm.change_reader import ChangeReader
+from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.changes import (
     ENTRY_ANY_RECORD_IN_STRIPE_CHANGED,
     ENTRY_NOT_YET_WRITTEN,
     ENTRY_OVERWRITTEN,
-    TableChangeRing,
+    ChangeLogRingBuffer,
 )
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
 from workers.clusterer.adapter import ReplicationAdapter
@@ -36,7 +36,7 @@ class ReplicatedTableStore:
     position.
     """
 
-    def __init__(self, changes: TableChangeRing, adapters: list[ReplicationAdapter]) -> None:
+    def __init__(self, changes: ChangeLogRingBuffer, adapters: list[ReplicationAdapter]) -> None:
         self._adapters_of_all_tables = adapters
         self.exclude_tables(set())
         self.record_codec_by_table_id: dict[int, RecordCodec] = {
@@ -44,7 +44,7 @@ class ReplicatedTableStore:
         }
         # the record body before the last `ReplicatedTableStore.merge_peer_record`
         self.record_body_before_last_merge: bytes | None = None
-        self._change_reader = ChangeReader(changes)
+        self._change_reader = TableChangeLogReader(changes)
         # end positions of the ring entries for changes applied here
         self._ring_positions_of_own_writes: set[int] = set()
 
@@ -60,7 +60,7 @@ class ReplicatedTableStore:
         self.tables = tuple(sorted(self.adapters))
 
     @property
-    def change_ring_position(self) -> int:
+    def position_in_change_log(self) -> int:
         """The position up to which this cluster's replication has read the shared log of table
         writes (the change ring).
         """
@@ -73,7 +73,7 @@ class ReplicatedTableStore:
         """
         return self._change_reader.position == self._change_reader.ring.head_position
 
-    def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
+    def encode_unread_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         """Read the shared log of table writes (the change ring), and pass the records that other
         processes have changed to `encoder`. Return the number of those records.
 
@@ -119,11 +119,11 @@ class ReplicatedTableStore:
             return 0
         adapter.table.prefetch(keys)
         for key in keys:
-            encoder.select_record_to_encode(adapter.table_id, key)
+            encoder.set_current_record(adapter.table_id, key)
             table = adapter.table_for_key(key)
             payload = None if table is None else table.read(key)
             encoder.add_record_if_changed(
-                None if payload is None else adapter.body_to_replicate(key, payload)
+                None if payload is None else adapter.encode_record_for_peers(key, payload)
             )
         keys.clear()
         return 0
@@ -137,7 +137,7 @@ class ReplicatedTableStore:
         adapter = self.adapters[table]
         records = adapter.table_for_key(key)
         payload = None if records is None else records.read(key)
-        return None if payload is None else adapter.body_to_replicate(key, payload)
+        return None if payload is None else adapter.encode_record_for_peers(key, payload)
 
     def prefetch_into_cpu_cache(self, records: list[ReplicatedRecord]) -> int:
         """Load the memory of these records into the CPU cache before they are merged, for speed."""
@@ -155,11 +155,11 @@ class ReplicatedTableStore:
         return 0
 
     def merge_peer_record(
-        self, table: int, key: bytes, body: bytes, cutoffs: RecordExpiryCutoffs
+        self, table: int, key: bytes, body: bytes, expiry_cutoffs: RecordExpiryCutoffs
     ) -> bytes | None:
         """Merge a record received from a peer (`body`) into the local record `key` of the table
-        with the ID `table`. `cutoffs` says which data counts as expired. Return the merged record,
-        or None if the local record is unchanged.
+        with the ID `table`. `expiry_cutoffs` says which data counts as expired. Return the merged
+        record, or None if the local record is unchanged.
         """
         adapter = self.adapters[table]
         records = adapter.table_for_key(key)
@@ -167,13 +167,13 @@ class ReplicatedTableStore:
             return None
         for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = records.read(key)
-            commit_stamp = records.stamp_of_last_read_record
-            local = None if payload is None else adapter.body_to_replicate(key, payload)
+            cas_token = records.cas_token_of_last_read_record
+            local = None if payload is None else adapter.encode_record_for_peers(key, payload)
             self.record_body_before_last_merge = local
-            merged = merge_peer_record(adapter.codec, local, body, cutoffs)
+            merged = merge_peer_record(adapter.codec, local, body, expiry_cutoffs)
             if merged is None:
                 return None
-            if adapter.commit(key, commit_stamp, payload, merged):
+            if adapter.write_merged_record(key, cas_token, payload, merged):
                 if not self._change_reader.skip_own_change(
                     key, records.ring_position_of_last_write
                 ):
@@ -198,7 +198,7 @@ class ReplicatedTableStore:
         rows, next_position = adapter.scan(cursor & _SCAN_CURSOR_POSITION_MASK, limit)
         records: list[ReplicatedRecord] = []
         for key, payload in rows:
-            body = adapter.body_to_replicate(key, payload)
+            body = adapter.encode_record_for_peers(key, payload)
             if body is not None:
                 records.append((adapter.table_id, key, body))
         if next_position == 0:

@@ -6,19 +6,19 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final
 
-from proxy.cluster.gateway_states import commit_state_record
+from proxy.cluster.gateway_states import write_gateway_state_if_unchanged
 from proxy.cluster.merge import LastWriterWinsCodec
 from proxy.dialog.profiles import DialogProfiles
 from proxy.limits.source_keys import TrustedNetworks
 from proxy.registrar.commit import commit_location_record
 from proxy.registrar.replica_merge import BindingsCodec
 from proxy.script_tables.bans import apply_ban_record
-from proxy.script_tables.codec import ScriptRecordCodec
+from proxy.script_tables.codec import KeyValueRecordCodec
 from proxy.script_tables.table import write_record_evicting_if_full
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.location_table import LocationTable
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.shm.table_ids import GATEWAY_STATES_TABLE_ID, LOCATION_TABLE_ID
 from workers.clusterer.adapter import ReplicationAdapter
 from workers.clusterer.contact_limit import MaxContactsEnforcer
@@ -40,19 +40,21 @@ class BindingsReplicationAdapter(ReplicationAdapter):
     def __init__(self, table: LocationTable, table_id: int = LOCATION_TABLE_ID) -> None:
         super().__init__(table_id, table, BindingsCodec())
 
-    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
+    def encode_record_for_peers(self, key: bytes, stored_record: bytes) -> bytes | None:
         """Return the location record to send to peers, or None if the record is invalid.
 
         An invalid record would make a peer reject the whole frame.
         """
-        return payload if self.codec.is_valid_body(payload) else None
+        return stored_record if self.codec.is_valid_body(stored_record) else None
 
-    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Store `body`, the result of merging a peer's location record with the local one, under
-        `key`. Return False if another process has changed the record since it was read;
-        `commit_stamp` identifies the version that was read.
+    def write_merged_record(
+        self, key: bytes, cas_token: int, previous_record: bytes | None, merged_record: bytes
+    ) -> bool:
+        """Store `merged_record`, the result of merging a peer's location record with the local one,
+        under `key`. Return False if another process has changed the record since it was read;
+        `cas_token` identifies the version that was read.
         """
-        return commit_location_record(self.table, key, commit_stamp, body)
+        return commit_location_record(self.table, key, cas_token, merged_record)
 
 
 class _RegistrarReplicationAdapter(BindingsReplicationAdapter):
@@ -78,13 +80,17 @@ class GatewayStateReplicationAdapter(ReplicationAdapter):
         super().__init__(GATEWAY_STATES_TABLE_ID, table, LastWriterWinsCodec())
         self._gateway_state_table = table
 
-    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
+    def write_merged_record(
+        self, key: bytes, cas_token: int, previous_record: bytes | None, merged_record: bytes
+    ) -> bool:
         """Write a gateway state record from a peer into the table. Return False if another process
         has changed the local record since it was read.
 
         A tombstone (deletion marker) is stored with the time at which it may be dropped.
         """
-        return commit_state_record(self._gateway_state_table, key, commit_stamp, body)
+        return write_gateway_state_if_unchanged(
+            self._gateway_state_table, key, cas_token, merged_record
+        )
 
 
 class ScriptTableReplicationAdapter(ReplicationAdapter):
@@ -95,7 +101,7 @@ class ScriptTableReplicationAdapter(ReplicationAdapter):
     def __init__(self, process_context: ChildProcessContext) -> None:
         tables = process_context.tables.script_tables
         super().__init__(
-            table_ids.SCRIPT_TABLES_TABLE_ID, next(iter(tables.values())), ScriptRecordCodec()
+            table_ids.SCRIPT_TABLES_TABLE_ID, next(iter(tables.values())), KeyValueRecordCodec()
         )
         self._process_context = process_context
         self._tables = list(tables.values())
@@ -104,7 +110,7 @@ class ScriptTableReplicationAdapter(ReplicationAdapter):
             process_context.process_table_row
         )
 
-    def table_for_key(self, key: bytes) -> ScriptRecordStore | None:
+    def table_for_key(self, key: bytes) -> SharedKeyValueStore | None:
         """Return the policy's key-value table that a replicated key belongs to. The key starts with
         the table's name. Return None if this node has no table of that name.
         """
@@ -122,28 +128,30 @@ class ScriptTableReplicationAdapter(ReplicationAdapter):
             return rows, table_index * _SCAN_CURSOR_VALUES_PER_TABLE + next_bucket
         return rows, (table_index + 1) % len(self._tables) * _SCAN_CURSOR_VALUES_PER_TABLE
 
-    def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
+    def encode_record_for_peers(self, key: bytes, stored_record: bytes) -> bytes | None:
         """Return a record of a policy's key-value table for sending to peers; None if it is
         invalid.
 
         An invalid record would make a peer reject the whole frame.
         """
-        return payload if self.codec.is_valid_body(payload) else None
+        return stored_record if self.codec.is_valid_body(stored_record) else None
 
-    def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Store a peer's record `body` in one of the policy's key-value tables. Return False if the
-        local record has changed since it was read, or if this node has no such table. If the record
-        is a ban of a source address, the ban takes effect at once.
+    def write_merged_record(
+        self, key: bytes, cas_token: int, previous_record: bytes | None, merged_record: bytes
+    ) -> bool:
+        """Store a peer's record `merged_record` in one of the policy's key-value tables. Return
+        False if the local record has changed since it was read, or if this node has no such table.
+        If the record is a ban of a source address, the ban takes effect at once.
         """
         table = self.table_for_key(key)
         is_committed = table is not None and write_record_evicting_if_full(
-            table, key, commit_stamp, body, self._counters
+            table, key, cas_token, merged_record, self._counters
         )
         sources = self._process_context.tables.flood_sources
         if is_committed and sources is not None and key.startswith(b"\0"):
             trusted = TrustedNetworks(self._process_context.config.flood.trusted)
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000
-            apply_ban_record(sources, trusted, key, body, *times)
+            apply_ban_record(sources, trusted, key, merged_record, *times)
         return is_committed
 
 

@@ -66,13 +66,13 @@ class SharingTagManager:
             return None
 
     @property
-    def address_watch_fd(self) -> int:
+    def ip_address_monitor_fd(self) -> int:
         """A file descriptor that becomes readable when this machine's IP addresses change, or -1 if
         they are not monitored.
         """
         return -1 if self._address_watcher is None else self._address_watcher.fd
 
-    def tick(self, now: int, wall: int) -> bool:
+    def tick(self, now: int, wall_time: int) -> bool:
         """Update the sharing tags from the local addresses and the clusters, and publish them.
 
         Return True if a tag has changed, which must be announced to the peers at once.
@@ -83,17 +83,17 @@ class SharingTagManager:
                 self._restore_tag_states(cluster)
         if self._address_watcher is not None:
             self._address_watcher.read_pending_messages()
-            if self._address_watcher.table.has_all_addresses:
-                self._sync_tags_with_virtual_ips(self._address_watcher, now, wall)
-        self._take_over_tags(now, wall)
+            if self._address_watcher.table.is_initial_netlink_dump_complete:
+                self._sync_tags_with_virtual_ips(self._address_watcher, now, wall_time)
+        self._take_over_tags(now, wall_time)
         changed = self.publish_tag_states()
         if now >= self._next_deletion_cutoff_update_ms:
             self._next_deletion_cutoff_update_ms = now + _DELETION_CUTOFF_UPDATE_INTERVAL_MS
-            self._publish_record_deletion_cutoffs(wall)
+            self._publish_record_deletion_cutoffs(wall_time)
         return changed
 
     @property
-    def has_no_pending_tag_failover(self) -> bool:
+    def are_all_tags_stable(self) -> bool:
         """True if no sharing tag is about to need a new active node.
 
         False if a tag's active node is unreachable or has left the cluster, or if this node has the
@@ -124,15 +124,15 @@ class SharingTagManager:
         """
         for name in cluster.sharing_tags.names:
             tag = name.encode()
-            epoch = self._cluster_state.sharing_tag_state_version(tag)
+            epoch = self._cluster_state.version_of_sharing_tag(tag)
             if epoch:
                 cluster.sharing_tags.restore_saved_state(
                     name, epoch, _previously_active_node(self._cluster_state, tag)
                 )
-        self._cluster_state.set_clusterer_run_id(cluster.outbox.node_start_epoch)
+        self._cluster_state.set_clusterer_instance_id(cluster.outbox.node_start_epoch)
 
     def _sync_tags_with_virtual_ips(
-        self, address_watcher: NetlinkAddressWatcher, now: int, wall: int
+        self, address_watcher: NetlinkAddressWatcher, now: int, wall_time: int
     ) -> None:
         for name, address in self._virtual_ip_by_tag.items():
             is_ip_local, was_ip_local = (
@@ -147,16 +147,18 @@ class SharingTagManager:
                 continue
             self._had_virtual_ip_by_tag[name] = is_ip_local
             tag = cluster.sharing_tags.get(name)
-            decision = decide_tag_state(tag, cluster.settings.node, is_ip_local, was_ip_local)
+            decision = decide_sharing_tag_state(
+                tag, cluster.settings.node, is_ip_local, was_ip_local
+            )
             self._warn_on_split_brain(
                 name, address, tag.active_node if is_ip_local and decision is None else 0, cluster
             )
             if decision:
                 self._log.notice("virtual IP acquired", address=address, tag=name)
-                cluster.activate_sharing_tag(name, now, wall)
+                cluster.activate_sharing_tag(name, now, wall_time)
             elif decision is not None:
                 self._log.warning("virtual IP lost", address=address, tag=name)
-                cluster.deactivate_sharing_tag(name, now, wall)
+                cluster.deactivate_sharing_tag(name, now, wall_time)
 
     def _warn_on_split_brain(
         self, name: str, address: IpAddress, active_node: int, cluster: Cluster
@@ -172,7 +174,7 @@ class SharingTagManager:
             self._log.warning("address is on two nodes", address=address, tag=name, node=rival_node)
         self._split_brain_peer_by_tag[name] = rival_node
 
-    def _take_over_tags(self, now: int, wall: int) -> None:
+    def _take_over_tags(self, now: int, wall_time: int) -> None:
         """Become active for the sharing tags of a peer that has shut down cleanly.
 
         This applies only to tags that do not follow a virtual IP address, and only if this node is
@@ -181,18 +183,18 @@ class SharingTagManager:
         for cluster in self._clusters.values():
             for name in cluster.sharing_tags.names:
                 active_node = cluster.sharing_tags.get(name).active_node
-                if name not in self._virtual_ip_by_tag and is_successor_node(
+                if name not in self._virtual_ip_by_tag and should_inherit_sharing_tags(
                     cluster, active_node, now
                 ):
                     self._log.notice("sharing tag taken over", tag=name, node=active_node)
-                    cluster.activate_sharing_tag(name, now, wall)
+                    cluster.activate_sharing_tag(name, now, wall_time)
 
     def _release_tag_if_ip_lost(self, name: str, is_ip_local: bool) -> None:
         tag = name.encode()
-        if not is_ip_local and self._cluster_state.is_active_for_tag(tag):
+        if not is_ip_local and self._cluster_state.is_sharing_tag_active_here(tag):
             self._log.warning("virtual IP lost", address=self._virtual_ip_by_tag[name], tag=name)
             self._cluster_state.set_sharing_tag_state(
-                tag, self._cluster_state.sharing_tag_state_version(tag), False
+                tag, self._cluster_state.version_of_sharing_tag(tag), False
             )
 
     def publish_tag_states(self) -> bool:
@@ -206,8 +208,8 @@ class SharingTagManager:
                 tag, tag_state = name.encode(), cluster.sharing_tags.get(name)
                 is_active = cluster.sharing_tags.is_active(name)
                 if (
-                    cluster_state.sharing_tag_state_version(tag),
-                    cluster_state.is_active_for_tag(tag),
+                    cluster_state.version_of_sharing_tag(tag),
+                    cluster_state.is_sharing_tag_active_here(tag),
                 ) != (
                     tag_state.activation_epoch,
                     is_active,
@@ -219,7 +221,7 @@ class SharingTagManager:
                 cluster_state.set_synced(cluster_id, is_synced)
         return changed
 
-    def _publish_record_deletion_cutoffs(self, wall: int) -> None:
+    def _publish_record_deletion_cutoffs(self, wall_time: int) -> None:
         """Tell the other processes, through shared memory, which replicated records may be deleted.
 
         Each cluster computes time limits for deleting expired records and tombstones (deletion
@@ -250,7 +252,7 @@ class SharingTagManager:
             for cluster in table_clusters:
                 cluster.replication.is_low_on_table_space = has_excess
             all_cutoffs = [
-                cluster.replication.compute_expiry_cutoffs(wall) for cluster in table_clusters
+                cluster.replication.compute_expiry_cutoffs(wall_time) for cluster in table_clusters
             ]
             self._cluster_state.set_expiry_cutoffs(
                 min(cluster_cutoffs.tombstone_cutoff_version for cluster_cutoffs in all_cutoffs),
@@ -259,7 +261,7 @@ class SharingTagManager:
             )
 
 
-def decide_tag_state(
+def decide_sharing_tag_state(
     tag: SharingTagState, node: int, is_ip_local: bool, was_ip_local: bool | None
 ) -> bool | None:
     """Decide whether this node activates or releases a sharing tag that is tied to a virtual IP.
@@ -282,7 +284,7 @@ def decide_tag_state(
     return None
 
 
-def is_successor_node(cluster: Cluster, departed_node: int, now: int) -> bool:
+def should_inherit_sharing_tags(cluster: Cluster, departed_node: int, now: int) -> bool:
     """Return True if this node should take over the sharing tags of `departed_node`.
 
     That is the case if `departed_node` shut down cleanly, and this node has the lowest ID among the
@@ -309,7 +311,7 @@ def _previously_active_node(cluster_state: SharedClusterState, tag: bytes) -> in
 
     The result is derived from the cluster state in shared memory.
     """
-    if cluster_state.is_active_for_tag(tag):
+    if cluster_state.is_sharing_tag_active_here(tag):
         return cluster_state.local_node_id
-    claimed_by = cluster_state.sharing_tag_state_version(tag) & NODE_ID_MASK_IN_TAG_EPOCH
+    claimed_by = cluster_state.version_of_sharing_tag(tag) & NODE_ID_MASK_IN_TAG_EPOCH
     return 0 if claimed_by == cluster_state.local_node_id else claimed_by

@@ -12,7 +12,7 @@ from mmap import PROT_READ, mmap
 from traceback import format_tb
 from typing import Final, NoReturn
 
-from workers.control.connections import LimitedConnectionServer
+from workers.control.connections import ServerWithConnectionLimit
 from workers.runtime.child import ChildProcessContext
 
 MAX_FORKED_PROCESSES: Final = 4  # further commands wait for a free slot
@@ -28,7 +28,7 @@ class ForkedProcessRunner:
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
         # the parent's connections, which each fork closes
-        self.servers_to_close_in_child: list[LimitedConnectionServer] = []
+        self.servers_to_close_in_child: list[ServerWithConnectionLimit] = []
         self._child_process_semaphore = asyncio.Semaphore(MAX_FORKED_PROCESSES)
 
     async def run_in_child_process(self, function: Callable[[], bytes]) -> CommandResponseBody:

@@ -94,7 +94,7 @@ def _peer_host(connection: socket.socket) -> str:
     return ""
 
 
-class LimitedConnectionServer:
+class ServerWithConnectionLimit:
     """A limited set of accepted connections, each served by its own task.
 
     At the limit, the least recently used connection is closed, so that idle clients or clients that

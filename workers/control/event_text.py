@@ -30,9 +30,9 @@ from proxy.dialog.rejection_sources import (
     REJECTED_NO_GATEWAY,
     REJECTED_NO_REGISTERED_PHONE,
 )
-from proxy.shm.event_ring import normalize_search_key
+from proxy.shm.event_ring import normalize_search_term
 from proxy.shm.history import EventKind, HistoryEvent
-from workers.control.commands.command import decode_for_json
+from workers.control.commands.command import bytes_to_json_safe_str
 
 _REQUEST_TERMINATED_STATUS: Final = 487
 # prefix of the commands that originate calls; a user would have a domain
@@ -82,9 +82,9 @@ class HistoryEventFormatter:
         """Decode text from a SIP message, such as a reason phrase or User-Agent, for use in a
         sentence.
         """
-        return decode_for_json(text)
+        return bytes_to_json_safe_str(text)
 
-    def format_name(self, name: bytes) -> str:
+    def format_search_term(self, name: bytes) -> str:
         """Format a name that an operator can search for: an AoR, a gateway name or a Call-ID."""
         return self.format_text(name)
 
@@ -122,39 +122,39 @@ def format_event_sentence(
         sentence = f"event {event.kind}"
     if event.occurrences > 1:
         sentence += f", {event.occurrences} times since {format_clock_time(event.at_ms // 1_000)}"
-    if event.kind != EventKind.CALL and normalize_search_key(search_term) != normalize_search_key(
+    if event.kind != EventKind.CALL and normalize_search_term(search_term) != normalize_search_term(
         event.user
     ):
-        return f"{formatter.format_name(event.user)}: {sentence}"
+        return f"{formatter.format_search_term(event.user)}: {sentence}"
     return sentence
 
 
 def _describe_call(
     event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter
 ) -> str:
-    subject = formatter.format_name(event.user)
-    other_party = formatter.format_name(event.callee_aor)
-    is_transferor = b"@" in event.transferred_by and normalize_search_key(
+    subject = formatter.format_search_term(event.user)
+    other_party = formatter.format_search_term(event.callee_aor)
+    is_transferor = b"@" in event.transferred_by and normalize_search_term(
         search_term
-    ) == normalize_search_key(event.transferred_by)
+    ) == normalize_search_term(event.transferred_by)
     if is_transferor:
         action = f"transferred {subject} to {other_party}"
-    elif search_term and normalize_search_key(search_term) == normalize_search_key(
+    elif search_term and normalize_search_term(search_term) == normalize_search_term(
         event.callee_aor
     ):
         action = f"{subject} called"
-    elif search_term and normalize_search_key(search_term) == normalize_search_key(event.user):
+    elif search_term and normalize_search_term(search_term) == normalize_search_term(event.user):
         action = f"called {other_party}"
     else:
         action = f"{subject} called {other_party}"
     if event.transferred_by.startswith(_B2B_COMMAND_PREFIX):
         action += f", by the command {formatter.format_text(event.transferred_by)}"
     elif event.transferred_by and not is_transferor:
-        action += f", transferred by {formatter.format_name(event.transferred_by)}"
+        action += f", transferred by {formatter.format_search_term(event.transferred_by)}"
     if event.code != 200:
         return f"{action}: {format_rejection_sentence(event, formatter)}"
     via_gateway = (
-        f", via {formatter.format_name(event.gateways.rpartition(b' ')[2])}"
+        f", via {formatter.format_search_term(event.gateways.rpartition(b' ')[2])}"
         if event.gateways
         else ""
     )
@@ -182,7 +182,7 @@ def format_rejection_sentence(
         if event.rejected_by.startswith(kind):
             name = event.rejected_by[len(kind) :]
             formatted_name = (
-                formatter.format_name(name)
+                formatter.format_search_term(name)
                 if kind == REJECTED_BY_GATEWAY
                 else formatter.format_text(name)
             )

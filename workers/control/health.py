@@ -20,10 +20,10 @@ from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.process_table import ProcessRow, ProcessTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
-from workers.runtime.impairments import (
+from workers.runtime.health_problems import (
     STATUS_KEY_FOR_HEALTHIER_NODE_ID,
-    NodeImpairment,
-    list_impairments,
+    NodeHealthProblem,
+    list_health_problems,
 )
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import is_runtime_dir_in_use
@@ -71,7 +71,7 @@ class HealthCheckResult(NamedTuple):
 
     status: HealthStatus
     reason: str
-    impairments: tuple[NodeImpairment, ...] = ()
+    impairments: tuple[NodeHealthProblem, ...] = ()
 
     @property
     def is_serving(self) -> bool:
@@ -100,7 +100,7 @@ class HealthCheckInputs(NamedTuple):
     fault_conditions: NamedSharedIntegers | None  # None if the server's version has no such file
 
 
-def get_health_sources(tables: SharedTables) -> HealthCheckInputs:
+def collect_health_check_inputs(tables: SharedTables) -> HealthCheckInputs:
     """Collect the inputs of the health check from the shared-memory tables that this process
     already has open.
 
@@ -133,7 +133,7 @@ def evaluate_health(sources: HealthCheckInputs, now_ms: int, wall_ms: int) -> He
         if sources.cluster_status is None
         else _read_json_from_shared_memory(sources.cluster_status)
     )
-    impairments = list_impairments(storage, sources.fault_conditions)
+    impairments = list_health_problems(storage, sources.fault_conditions)
     reasons = "; ".join(impairment.reason for impairment in impairments)
     if (
         cluster
@@ -254,11 +254,13 @@ def _open_health_sources(directory: Path) -> HealthCheckInputs:
     has_cluster = (directory / "cluster.status").exists()
     has_conditions = (directory / "runs.state").exists()
     return HealthCheckInputs(
-        ProcessTable.from_arena(open_arena("processes.table")),
-        WorkerTable.from_arena(open_arena("workers.table")),
-        SharedByteString.from_arena(open_arena("storage.state")),
-        SharedByteString.from_arena(open_arena("cluster.status")) if has_cluster else None,
-        NamedSharedIntegers.from_arena(open_arena("runs.state")) if has_conditions else None,
+        ProcessTable.from_shared_memory(open_arena("processes.table")),
+        WorkerTable.from_shared_memory(open_arena("workers.table")),
+        SharedByteString.from_shared_memory(open_arena("storage.state")),
+        SharedByteString.from_shared_memory(open_arena("cluster.status")) if has_cluster else None,
+        NamedSharedIntegers.from_shared_memory(open_arena("runs.state"))
+        if has_conditions
+        else None,
     )
 
 
@@ -331,7 +333,7 @@ def _heartbeat_ages_ms(sources: HealthCheckInputs, now_ms: int) -> dict[int, int
     """Return the heartbeat age in milliseconds of each serving worker, by worker slot."""
     worker_table, ages = sources.worker_table, {}
     for index in range(MAX_WORKER_SLOTS):
-        if worker_table.get_command(index) is not WorkerCommand.SERVE:
+        if worker_table.get_supervisor_command(index) is not WorkerCommand.SERVE:
             continue
         row = sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + index)
         if worker_table.lifecycle_phase(index) is WorkerPhase.SERVING and _has_heartbeat(row):

@@ -20,7 +20,7 @@ import h11
 
 from proxy.limits.source_keys import parse_source_key
 from workers.control.child_processes import CommandResponseBody
-from workers.control.connections import BufferedSocketStream, LimitedConnectionServer
+from workers.control.connections import BufferedSocketStream, ServerWithConnectionLimit
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -47,7 +47,10 @@ LISTEN_BACKLOG: Final = 128
 
 
 async def _keep_listening(
-    address: Endpoint, connections: LimitedConnectionServer, log_messages: tuple[str, str], log: Log
+    address: Endpoint,
+    connections: ServerWithConnectionLimit,
+    log_messages: tuple[str, str],
+    log: Log,
 ) -> None:
     """Listen on `address` until cancelled, retrying while it is in use or unavailable.
 
@@ -141,7 +144,7 @@ class HttpEndpoint(ABC):
 
     def __init__(self, address: Endpoint, log: Log) -> None:
         self._address, self._log = address, log
-        self.connections = LimitedConnectionServer(
+        self.connections = ServerWithConnectionLimit(
             str(address), self.max_connections, self.handle_connection, log
         )
         # active wrong-password delays, by source

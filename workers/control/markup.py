@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 from proxy.shm.event_ring import strip_port
 from proxy.tracing.message_store import TracedMessage
-from workers.control.commands.command import decode_for_json
+from workers.control.commands.command import bytes_to_json_safe_str
 from workers.control.event_text import HistoryEventFormatter
 from workers.runtime.metric_samples import DAY_S, METRIC_SAMPLE_INTERVAL_S, MetricSample
 
@@ -86,18 +86,20 @@ class HtmlEventFormatter(HistoryEventFormatter):
 
     def format_text(self, text: bytes) -> str:
         """Return plain text, escaped for HTML."""
-        return escape_html(decode_for_json(text))
+        return escape_html(bytes_to_json_safe_str(text))
 
-    def format_name(self, name: bytes) -> str:
+    def format_search_term(self, name: bytes) -> str:
         """Return a link for a phone, gateway or call, or "?" if the name is empty."""
-        return render_search_link(decode_for_json(name)) if name else "?"
+        return render_search_link(bytes_to_json_safe_str(name)) if name else "?"
 
     def format_address(self, source: bytes) -> str:
         """Return an IP address and port as a link to a status page search for that address.
 
         The search term omits the port, because a phone's port changes often.
         """
-        return render_search_link(decode_for_json(strip_port(source)), decode_for_json(source))
+        return render_search_link(
+            bytes_to_json_safe_str(strip_port(source)), bytes_to_json_safe_str(source)
+        )
 
 
 HTML_FORMATTER: Final = HtmlEventFormatter()
@@ -195,7 +197,8 @@ def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
         )
     )
     header_cells = "".join(
-        f"<th scope=col colspan=2>{escape_html(decode_for_json(address))}" for address in addresses
+        f"<th scope=col colspan=2>{escape_html(bytes_to_json_safe_str(address))}"
+        for address in addresses
     )
     rows = "".join(
         _render_ladder_row(message, addresses, messages[0].timestamp_us) for message in messages
@@ -221,10 +224,12 @@ def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], st
     is_response = line.startswith(b"SIP/2.0 ")
     label = line[8:] if is_response else line.partition(b" ")[0]
     arrow = (
-        f"{decode_for_json(label)} →" if source <= destination else f"← {decode_for_json(label)}"
+        f"{bytes_to_json_safe_str(label)} →"
+        if source <= destination
+        else f"← {bytes_to_json_safe_str(label)}"
     )
     kind = " bad" if is_response and line[8:9] in _FAILURE_STATUS_FIRST_DIGITS else ""
-    raw = "\n".join(escape_html(item) for item in decode_for_json(message.data).splitlines())
+    raw = "\n".join(escape_html(item) for item in bytes_to_json_safe_str(message.data).splitlines())
     left_padding = f"<td colspan={2 * left + 1}>"
     right_padding = f"<td colspan={2 * (len(column_addresses) - right) - 1}>"
     return (

@@ -42,7 +42,7 @@ from proxy.shm.gateway_table import (
 )
 from proxy.shm.process_table import ProcessTable
 from workers.control.child_processes import ForkedProcessRunner
-from workers.control.health import HealthStatus, current_health, get_health_sources
+from workers.control.health import HealthStatus, collect_health_check_inputs, current_health
 from workers.control.http_endpoint import (
     HttpEndpoint,
     HttpRejection,
@@ -59,7 +59,7 @@ from workers.control.statistics import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
-from workers.runtime.impairments import SEVERITY_BY_IMPAIRMENT
+from workers.runtime.health_problems import SEVERITY_BY_HEALTH_PROBLEM
 from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import (
     PROC_NET_UDP_FILES,
@@ -427,7 +427,7 @@ class NodePrometheusCollector(Collector):
 
     def _health_metrics(self) -> Iterator[Metric]:
         """Yield the result of `sipherd health` as gauges."""
-        health = current_health(get_health_sources(self._process_context.tables))
+        health = current_health(collect_health_check_inputs(self._process_context.tables))
         yield _build_gauge(
             "serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)]
         )
@@ -435,7 +435,7 @@ class NodePrometheusCollector(Collector):
         yield _build_gauge(
             "impaired",
             "1 if this cause keeps the node from authenticating, routing or billing properly.",
-            [({"cause": name}, name in causes) for name in SEVERITY_BY_IMPAIRMENT],
+            [({"cause": name}, name in causes) for name in SEVERITY_BY_HEALTH_PROBLEM],
         )
         yield _build_gauge(
             "handing_over",
@@ -518,7 +518,9 @@ class NodePrometheusCollector(Collector):
             return
         sizes = {name.encode(): 0 for name in (*settings.profiles, *settings.profiles_no_value)}
         # a single scan covers all profiles
-        for key, local_count, peer_count in table.counts_by_prefix(b"", int(time.time())):
+        for key, local_count, peer_count in table.dialog_counts_by_key_prefix(
+            b"", int(time.time())
+        ):
             name = key.partition(b"\0")[0]
             sizes[name] = sizes.get(name, 0) + local_count + peer_count
         samples = [({"profile": name.decode()}, size) for name, size in sizes.items()]
@@ -619,7 +621,7 @@ class MetricsEndpoint(HttpEndpoint):
         self._process_context = process_context
         self._run_in_child_process = forks.run_in_child_process
         self._collector = NodePrometheusCollector(process_context)
-        self._health_check_inputs = get_health_sources(process_context.tables)
+        self._health_check_inputs = collect_health_check_inputs(process_context.tables)
         self._clock = clock
         self._cached_metrics = b""
         self._rendered_at = float("-inf")

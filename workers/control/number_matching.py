@@ -6,7 +6,7 @@ import re
 from ipaddress import ip_address
 from typing import Final
 
-from proxy.shm.event_ring import normalize_search_key
+from proxy.shm.event_ring import normalize_search_term
 
 _PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[\d\s()/.\-]+")
 _MIN_SEARCH_DIGITS: Final = 3  # minimum digits in a search term
@@ -28,7 +28,7 @@ def normalize_phone_number(text: str) -> str:
 
 def matches_phone_number(name: bytes, digits: str) -> bool:
     """Return True if the user part of `name` (user@domain) matches the phone number `digits`."""
-    user = normalize_search_key(name)
+    user = normalize_search_term(name)
     if not user.isdigit():
         return False
     user_digits = user.decode().lstrip("0")

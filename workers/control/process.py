@@ -23,8 +23,8 @@ from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import (
     BufferedSocketStream,
-    LimitedConnectionServer,
     ReadLimitExceeded,
+    ServerWithConnectionLimit,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.system.wakeups import EventfdWakeupListener
@@ -75,11 +75,13 @@ async def _serve(process_context: ChildProcessContext) -> None:
             process_context.heartbeat()
             endpoint.connections.listen(listener)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(stop_event.wait(), process_context.max_sleep_s)
+                await asyncio.wait_for(
+                    stop_event.wait(), process_context.max_idle_between_heartbeats_s
+                )
             for _, task in http_servers:
                 if task.done():
                     task.result()  # re-raise, so that the restarted process listens again
-        # From here on only connections that `LimitedConnectionServer.shutdown_gracefully` accepts
+        # From here on only connections that `ServerWithConnectionLimit.shutdown_gracefully` accepts
         # are served; `sipherd ctl` retries.
         process_context.config.node.runtime_dir.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
         for _, task in http_servers:
@@ -167,7 +169,7 @@ class JsonRpcServer:
             process_context.process_table_row
         )
         self.commands = CommandRegistry(process_context)
-        self.connections = LimitedConnectionServer(
+        self.connections = ServerWithConnectionLimit(
             CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, process_context.log
         )
         self.child_process_runner = ForkedProcessRunner(process_context)
@@ -227,7 +229,7 @@ class JsonRpcServer:
             return True
         if not _is_request(request):
             return not isinstance(request, list)
-        return self.commands.can_run_without_fork(request["method"])
+        return self.commands.can_run_without_subprocess(request["method"])
 
     def _execute_line(self, line: bytes) -> bytes:
         if not line.strip():
@@ -282,7 +284,7 @@ class JsonRpcServer:
             response = _encode_line(
                 _error_response(request_id, INTERNAL_ERROR, f"Internal error: {error!r}")
             )
-        self._process_context.waker_for_table_change_readers.wake()
+        self._process_context.waker_for_table_change_readers.wake_readers()
         return response if "id" in request else b""
 
 

@@ -28,7 +28,9 @@ def reload_server(directory: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> Reloa
         pid = supervisor_pid(directory)
         if not pid:
             raise ServerNotRunning(f"no server is running in {directory}")
-        page = SharedByteString.from_arena(Arena.open_shared(str(directory / RELOAD_STATE_FILE)))
+        page = SharedByteString.from_shared_memory(
+            Arena.open_shared(str(directory / RELOAD_STATE_FILE))
+        )
         previous = ReloadOutcome.read(page)
         os.kill(pid, signal.SIGHUP)
     except PermissionError:

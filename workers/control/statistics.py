@@ -94,7 +94,7 @@ class NodeStatistics:
             name: value for name, value in all_values.items() if _matches_selector(name, selectors)
         }
 
-    def select_statistic_types(self, selectors: list[str]) -> dict[str, str]:
+    def metric_type_by_statistic(self, selectors: list[str]) -> dict[str, str]:
         """Return the OpenSIPS type of each selected statistic: "incremental" for a counter and
         "non-incremental" for a gauge.
 
@@ -160,10 +160,10 @@ class NodeStatistics:
             "registrar:max_expires": registrar.max_expires,
             "registrar:max_contacts": registrar.max_contacts,
             "registrar:default_expire": registrar.default_expires,
-            "shmem:total_size": location.file_bytes,
+            "shmem:total_size": location.file_size_bytes,
             "shmem:used_size": location.used_bytes,
             "shmem:real_used_size": location.used_bytes,
-            "shmem:free_size": location.file_bytes - location.used_bytes,
+            "shmem:free_size": location.file_size_bytes - location.used_bytes,
             "load:processes_number": len(self._process_table.occupied_rows()),
             "sipherd:location_capacity": location.capacity,
             **self._dialog_gauges(),

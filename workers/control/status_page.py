@@ -18,11 +18,11 @@ from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.dialog.ended_call import user_at_host
 from proxy.dialog.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.errors import ShmError
-from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
+from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from workers.control import markup
 from workers.control.commands import CommandRegistry
-from workers.control.commands.command import CommandError, decode_for_json
+from workers.control.commands.command import CommandError, bytes_to_json_safe_str
 from workers.control.commands.history import (
     PHONE_STATE_OFFLINE,
     PHONE_STATE_ORDER,
@@ -85,7 +85,7 @@ class StatusPage:
         # whether action buttons are shown
         self._shows_action_buttons = process_context.config.control.changes
         self._history_commands = HistoryCommands(process_context)
-        self._event_history = self._history_commands.open_history_or_empty()
+        self._event_history = self._history_commands.open_event_history()
         self._now_unix_s = int(time.time())
         self._gateways_rejecting_calls = _find_gateways_rejecting_calls(
             self._event_history, self._now_unix_s * 1_000
@@ -211,7 +211,7 @@ class StatusPage:
         """
         time_cell = format_clock_time(event.last_occurrence_ms // 1_000)
         if event.call_id and event.call_id != search_term:
-            time_cell = render_search_link(decode_for_json(event.call_id), time_cell)
+            time_cell = render_search_link(bytes_to_json_safe_str(event.call_id), time_cell)
         description = describe_history_event(
             self._event_history, event, search_term, HTML_FORMATTER
         )
@@ -320,10 +320,11 @@ class StatusPage:
         names = self._history_commands.resolve_search_term(query)
         if len(names) > 1:
             rows = [
-                (render_search_link(decode_for_json(name)),) for name in names[:MAX_EVENTS_SHOWN]
+                (render_search_link(bytes_to_json_safe_str(name)),)
+                for name in names[:MAX_EVENTS_SHOWN]
             ]
             return render_table("Multiple matches", ("Number",), rows)
-        subject = decode_for_json(names[0]) if names else query
+        subject = bytes_to_json_safe_str(names[0]) if names else query
         dialogs = self._run_command("dlg_find", subject).get("Dialogs", [])
         calls = [self._call_row(item, query) for item in dialogs]
         events = self._event_history.search(subject.encode(), MAX_EVENTS_SHOWN)
@@ -334,7 +335,9 @@ class StatusPage:
         phone = self._run_command("ul_show_contact", "location", subject)
         contacts = [self._render_contact(item) for item in phone.get("Contacts", [])]
         is_phone = not (
-            gateway or ladder or any(decode_for_json(item.call_id) == subject for item in events)
+            gateway
+            or ladder
+            or any(bytes_to_json_safe_str(item.call_id) == subject for item in events)
         )
         notice = "<p>No phone is registered under this name.</p>" if is_phone else ""
         oldest_ms = self._event_history.oldest_event_ms()
@@ -379,10 +382,13 @@ class StatusPage:
             ):
                 clock_time = format_clock_time(traced.timestamp_us // 1_000_000)
                 parties = " → ".join(
-                    render_search_link(decode_for_json(item)) for item in (caller, callee)
+                    render_search_link(bytes_to_json_safe_str(item)) for item in (caller, callee)
                 )
                 rows.append(
-                    (render_search_link(decode_for_json(traced.call_id), clock_time), parties)
+                    (
+                        render_search_link(bytes_to_json_safe_str(traced.call_id), clock_time),
+                        parties,
+                    )
                 )
         return render_table("Traced calls", ("Time", "Call"), rows)
 
@@ -437,7 +443,9 @@ class StatusPage:
         )
 
 
-def _find_gateways_rejecting_calls(history: History, now_ms: int) -> dict[str, str]:
+def _find_gateways_rejecting_calls(
+    history: CallAndRegistrationHistory, now_ms: int
+) -> dict[str, str]:
     """Return the gateways that have rejected all their recent calls, each with a description."""
     recent_calls = list(
         islice(history.newest_events_in_category(EventCategory.GATEWAY_CALLS), MAX_EVENTS_SCANNED)

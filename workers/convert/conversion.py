@@ -10,24 +10,24 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.errors import SipherdError
-from workers.convert.language.lost_actions import (
-    called_functions,
-    severity_of_unconverted_route,
-)
 from workers.convert.language.passes import translate_routes
 from workers.convert.language.scope import SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT
 from workers.convert.language.timers import build_periodic_functions, find_periodic_routes
+from workers.convert.language.unconverted_actions import (
+    called_functions,
+    severity_of_unconverted_route,
+)
 from workers.convert.output.policy import PolicyBuilder
 from workers.convert.output.report import (
     VERDICT_CONTINUATION_LINE,
     VERDICT_CONVERTED,
     VERDICT_NEEDS_DECISION,
     VERDICT_NOTHING_TO_DO,
+    LineConversionResult,
     ReportCollector,
     ReportEntry,
-    SourceLineVerdict,
+    format_conversion_summary,
     format_report,
-    summarize_verdicts,
 )
 from workers.convert.script.grammar import ParsedScript, RouteBlock, Statement
 from workers.convert.script.index import ScriptIndex, expression_text
@@ -46,7 +46,7 @@ class ConversionResult(NamedTuple):
     """Result of a conversion: the generated files, the per-line verdicts and a summary."""
 
     output_text_by_file_name: dict[str, str]
-    line_reports: list[SourceLineVerdict]
+    line_reports: list[LineConversionResult]
     summary: str
     general_notes: list[str]  # general notes that belong to no line
     primary_sip_domain: str
@@ -227,7 +227,7 @@ def _convert(
     line_reports = _collect_line_reports(preprocessor, report, source)
     gaps = _list_problems_without_script_line(settings, policy)
     remarks += gaps + _list_preprocessor_remarks(preprocessor, script)
-    summary = summarize_verdicts(line_reports, bool(gaps))
+    summary = format_conversion_summary(line_reports, bool(gaps))
     files = {
         "sipherd.toml": settings.render_toml(title),
         "routing.py": policy,
@@ -297,14 +297,14 @@ _ROUTE_TYPES_RUN_ONLY_IF_NAMED: Final = ("route", "failure_route", "branch_route
 
 def _collect_line_reports(
     preprocessor: Preprocessor, report: ReportCollector, source: TokenizedSource
-) -> list[SourceLineVerdict]:
+) -> list[LineConversionResult]:
     """Return the conversion report's entry for each script line that contains code."""
     code_lines = {
         row for token in source.tokens for row in range(token.first_line, token.last_line + 1)
     }
     # a line may be included twice or come from an m4 macro
     verdicts: dict[str, list[ReportEntry]] = {}
-    for row, entries in enumerate(report.verdicts_per_line()):
+    for row, entries in enumerate(report.report_entries_by_line()):
         if row in code_lines and preprocessor.lines[row].text.strip():
             report_entries = entries or [ReportEntry(VERDICT_CONTINUATION_LINE, "")]
             verdicts.setdefault(preprocessor.lines[row].location, []).extend(report_entries)
@@ -317,7 +317,7 @@ def _collect_line_reports(
         if line.location in verdicts
     }
     return [
-        SourceLineVerdict(line, _merge_report_entries_of_line(verdicts[key]))
+        LineConversionResult(line, _merge_report_entries_of_line(verdicts[key]))
         for key, line in lines.items()
     ]
 

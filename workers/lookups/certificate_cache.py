@@ -64,7 +64,7 @@ class CertificateCache:
             return
         self._settings = settings
         self._failed_results_by_url.clear()
-        if settings.trust_settings_id != self._trust_store.trust_settings_id:
+        if settings.trust_store_hash != self._trust_store.trust_settings_id:
             self._trust_store = TrustStore(settings)
             self._valid_results_by_url.clear()
 

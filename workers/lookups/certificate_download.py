@@ -35,17 +35,17 @@ HttpGetFunction = Callable[[CertificateUrl, str], Awaitable[bytes]]
 
 
 async def download_certificate(
-    url: str, repositories: Collection[str], resolve: HostResolver, get: HttpGetFunction
+    url: str, repositories: Collection[str], resolve_host: HostResolver, http_get: HttpGetFunction
 ) -> bytes:
     """Return the file at a certificate URL; raise FetchError if that fails or is not allowed.
 
-    The host is resolved once with `resolve`, and its addresses are checked. Only the hosts in
-    `repositories` may have private addresses. `get` then downloads from a checked IP address, so a
-    second DNS lookup cannot redirect the request (DNS rebinding).
+    The host is resolved once with `resolve_host`, and its addresses are checked. Only the hosts in
+    `repositories` may have private addresses. `http_get` then downloads from a checked IP address,
+    so a second DNS lookup cannot redirect the request (DNS rebinding).
     """
     parsed = parse_certificate_url(url, repositories)
     try:
-        addresses = await resolve(parsed.host)
+        addresses = await resolve_host(parsed.host)
     except (OSError, UnicodeError):
         raise FetchError("the host name cannot be resolved") from None
     allowed = [
@@ -55,7 +55,7 @@ async def download_certificate(
         raise FetchError("the host has only private or special-purpose addresses")
     for address in allowed[:_MAX_ADDRESSES_PER_HOST]:
         try:
-            return await get(parsed, address)
+            return await http_get(parsed, address)
         except aiohttp.ClientSSLError:
             problem = "the TLS handshake failed"
         except (aiohttp.ClientError, OSError, ValueError):

@@ -25,7 +25,7 @@ _CACHED_ADDRESS_CONNECT_TIMEOUT_S: Final = 1.0  # then the host name is resolved
 SocketAddress = tuple[int, Any]  # an address family, and an argument for `connect`
 
 
-class CachingTcpConnector:
+class AddressCachingTcpConnector:
     """Connects to servers by name, and remembers the address at which each one was reached."""
 
     def __init__(self) -> None:

@@ -2,7 +2,7 @@ cimport cython
 from workers.lookups.http_response cimport HttpResponseParser
 
 @cython.final
-cdef class HttpExchange:
+cdef class PendingHttpRequest:
     cdef readonly object origin, callback
     cdef public object connect_task
     cdef bytes request
@@ -17,14 +17,14 @@ cdef class HttpConnection:
     cdef object origin, sock
     cdef bint is_open
     cdef bytes unsent_request_data
-    cdef HttpExchange exchange
+    cdef PendingHttpRequest exchange
     cdef HttpResponseParser parser
     cdef readonly double idle_since
-    cpdef send(self, HttpExchange exchange)
+    cpdef send(self, PendingHttpRequest exchange)
     cdef _write(self, bytes data)
-    @cython.locals(data=bytes, exchange=HttpExchange, parser=HttpResponseParser)
+    @cython.locals(data=bytes, exchange=PendingHttpRequest, parser=HttpResponseParser)
     cpdef on_readable(self)
-    @cython.locals(exchange=HttpExchange, parser=HttpResponseParser, client=HttpClient)
+    @cython.locals(exchange=PendingHttpRequest, parser=HttpResponseParser, client=HttpClient)
     cdef _on_connection_lost(self, bint is_clean_close)
     cpdef close(self)
 
@@ -36,15 +36,15 @@ cdef class HttpClient:
     cdef double _timeout_check_at
     cdef dict _idle_connections
     cdef Py_ssize_t _idle_connection_count
-    @cython.locals(exchange=HttpExchange, idle=list, connection=HttpConnection)
+    @cython.locals(exchange=PendingHttpRequest, idle=list, connection=HttpConnection)
     cpdef request(
         self, str url, bytes body, str content_type, double seconds, object callback,
         bint may_retry)
-    cdef finish(self, HttpExchange exchange, int status, bytes body, object error)
+    cdef finish(self, PendingHttpRequest exchange, int status, bytes body, object error)
     cdef _schedule_timeout_check(self, double deadline)
-    @cython.locals(now=double, earliest=double, exchange=HttpExchange)
+    @cython.locals(now=double, earliest=double, exchange=PendingHttpRequest)
     cpdef _on_timer(self)
-    cdef connect(self, HttpExchange exchange)
+    cdef connect(self, PendingHttpRequest exchange)
     cdef keep_connection_for_reuse(self, HttpConnection connection)
 
 @cython.locals(target=str)

@@ -20,7 +20,7 @@ from math import inf
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
-from workers.lookups.connector import MAX_CACHED_ADDRESSES, CachingTcpConnector
+from workers.lookups.connector import MAX_CACHED_ADDRESSES, AddressCachingTcpConnector
 from workers.lookups.http_response import HttpResponseParser
 
 # idle connection lifetime: some web servers close theirs after 2 s
@@ -49,7 +49,7 @@ class HttpOrigin(NamedTuple):
     headers: str
 
 
-class HttpExchange:
+class PendingHttpRequest:
     """One HTTP request in progress, with its deadline and the callback for its response."""
 
     def __init__(
@@ -88,12 +88,12 @@ class HttpConnection:
         self.is_open = True
         # the rest of a request that the socket has not accepted yet
         self.unsent_request_data = b""
-        self.exchange: HttpExchange | None = None
+        self.exchange: PendingHttpRequest | None = None
         self.parser: HttpResponseParser | None = None  # None until the response begins
         self.idle_since = 0.0
         asyncio.get_running_loop().add_reader(sock.fileno(), self.on_readable)
 
-    def send(self, exchange: HttpExchange) -> None:
+    def send(self, exchange: PendingHttpRequest) -> None:
         """Start sending the HTTP request of `exchange` on this connection. Bytes that the socket
         does not accept at once are sent when it becomes writable.
         """
@@ -184,9 +184,9 @@ class HttpClient:
 
     def __init__(self, max_body_bytes: int) -> None:
         self.max_body_bytes = max_body_bytes
-        self._connector = CachingTcpConnector()
+        self._connector = AddressCachingTcpConnector()
         self._connect_tasks: set[asyncio.Task[None]] = set()
-        self._active_exchanges: set[HttpExchange] = set()
+        self._active_exchanges: set[PendingHttpRequest] = set()
         self._timer: asyncio.TimerHandle | None = None  # for the earliest deadline
         self._timeout_check_at = inf
         # in the order in which they became idle
@@ -211,7 +211,9 @@ class HttpClient:
         except ValueError as error:
             callback(0, b"", error)
             return
-        exchange = HttpExchange(origin, request, callback, time.monotonic() + seconds, may_retry)
+        exchange = PendingHttpRequest(
+            origin, request, callback, time.monotonic() + seconds, may_retry
+        )
         self._active_exchanges.add(exchange)
         if exchange.deadline < self._timeout_check_at:
             self._schedule_timeout_check(exchange.deadline)
@@ -225,7 +227,7 @@ class HttpClient:
         self.connect(exchange)
 
     def finish(
-        self, exchange: HttpExchange, status: int, body: bytes, error: Exception | None
+        self, exchange: PendingHttpRequest, status: int, body: bytes, error: Exception | None
     ) -> None:
         """Complete an HTTP request by passing its response or error to its callback. Do nothing if
         it is already complete.
@@ -260,7 +262,7 @@ class HttpClient:
             exchange.abort()
             self.finish(exchange, 0, b"", TimeoutError())
 
-    def connect(self, exchange: HttpExchange) -> None:
+    def connect(self, exchange: PendingHttpRequest) -> None:
         """Start a background task that opens a new connection and sends the HTTP request `exchange`
         on it.
         """
@@ -269,7 +271,7 @@ class HttpClient:
         self._connect_tasks.add(exchange.connect_task)
         exchange.connect_task.add_done_callback(self._connect_tasks.discard)
 
-    async def _connect_and_send(self, exchange: HttpExchange) -> None:
+    async def _connect_and_send(self, exchange: PendingHttpRequest) -> None:
         origin = exchange.origin
         try:
             sock = await self._connector.connect(origin.host, origin.port, origin.uses_tls)

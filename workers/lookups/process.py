@@ -38,7 +38,7 @@ from workers.lookups.unknown_tokens import (
 from workers.lookups.webhook import WebhookSender
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, RetryingInboxSender
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.system.descriptors import raise_open_file_limit
 from workers.system.priority import use_batch_scheduling
 
@@ -69,7 +69,7 @@ class HttpLookupService:
     asked.
     """
 
-    def __init__(self, process_context: ChildProcessContext, query_queue: Mailbox) -> None:
+    def __init__(self, process_context: ChildProcessContext, query_queue: IpcMailbox) -> None:
         self.process_context = process_context
         self.query_queue = query_queue
         self.settings = process_context.config.lookups

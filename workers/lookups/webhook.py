@@ -160,7 +160,7 @@ class WebhookSender:
         probe_events = (
             *self.accepted_probe_events,
             *self.outbox.pending_events(_MAX_LATER_EVENTS_TO_PROBE_SERVER + 1),
-            *self.outbox.newest_event_or_empty_list(),
+            *self.outbox.peek_newest_event_as_list(),
         )
         for probe_event in dict.fromkeys(probe_events):
             if (

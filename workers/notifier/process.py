@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import LockTimeout
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
+from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.change_reader import ChangeReader
+from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.table_ids import (
@@ -82,7 +82,7 @@ class NotifierProcess:
         self._subscriptions = subscriptions
         self._dialog_table = calls
         self._cluster_state = process_context.tables.cluster_state
-        self._table_change_reader = ChangeReader(process_context.tables.change_ring)
+        self._table_change_reader = TableChangeLogReader(process_context.tables.change_ring)
         self._counters = process_context.tables.process_table.counters(
             process_context.process_table_row
         )
@@ -140,7 +140,7 @@ class NotifierProcess:
                 self._rebuild_call_index(self._notifier, now, wall_ms // 1_000)
             self._is_call_index_complete = True
             if self._must_ping_existing_dialogs:
-                self._notifier.probe_watched_calls()
+                self._notifier.schedule_liveness_check_of_calls()
                 self._must_ping_existing_dialogs = False
             self._notifier.tick(now, wall_ms)
             self._publish_watchers_at_subscription_limit(
@@ -200,7 +200,7 @@ class NotifierProcess:
             self._process_context.config,
             self._process_context.tables.domain_and_address_rows,
         )
-        generation = 0 if row_lists is None else row_lists.generation(DOMAIN_CACHED_TABLE_ID)
+        generation = 0 if row_lists is None else row_lists.table_version(DOMAIN_CACHED_TABLE_ID)
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
         live_pids = {row.pid for row in self._process_context.tables.process_table.occupied_rows()}
         tags = 0 if self._cluster_state is None else self._cluster_state.sharing_tag_change_count()
@@ -209,7 +209,9 @@ class NotifierProcess:
         elif self._notifier is not None and (
             tags != self._sharing_tag_change_count or self._live_sibling_pids - live_pids
         ):
-            self._notifier.resend_recent_notifies(now, tags != self._sharing_tag_change_count)
+            self._notifier.resend_possibly_lost_notifies(
+                now, tags != self._sharing_tag_change_count
+            )
         self._must_ping_existing_dialogs |= tags != self._sharing_tag_change_count
         if live_pids - self._live_sibling_pids:
             self._watchers_at_subscription_limit = None
@@ -227,7 +229,7 @@ class NotifierProcess:
         for key, payload in self._iter_records(self._dialog_table):
             parties |= notifier.calls_by_user.update_call(key, payload)
         for aor in {watched_aor(key) for key, _ in self._iter_records(self._subscriptions.table)}:
-            notifier.on_watched_user_found_by_scan(aor, now, wall_s)
+            notifier.schedule_update_for_watched_user(aor, now, wall_s)
         notifier.on_call_change(parties, now)
 
     def _iter_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
@@ -278,7 +280,7 @@ class NotifierProcess:
             )
 
     def _is_responsible_for_watcher(self, watcher: Binding) -> bool:
-        return self._cluster_state is None or self._cluster_state.is_responsible_for_record(
+        return self._cluster_state is None or self._cluster_state.is_this_node_responsible(
             watcher.sharing_tag, watcher.origin_node
         )
 
@@ -296,7 +298,7 @@ class NotifierProcess:
 
     def _get_subscription_expiry_cutoffs(self, wall_s: int) -> BindingExpiryCutoffs:
         if self._cluster_state is None:
-            return standalone_expiry_cutoffs(self._subscriptions.node_id, wall_s)
+            return expiry_cutoffs_without_cluster(self._subscriptions.node_id, wall_s)
         node, grace, tombstone_cutoff = self._cluster_state.expiry_cutoffs(
             self._subscriptions.sharing_tag
         )

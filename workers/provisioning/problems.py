@@ -51,11 +51,11 @@ def invalid_value_problem(path: FieldPath, reason: str) -> ApiProblem:
     return ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=[(path, reason)])
 
 
-def conflict_problem(path: FieldPath, reason: str) -> ApiProblem:
+def make_http_409_error(field_path: FieldPath, reason: str) -> ApiProblem:
     """Return an HTTP 409 error for a request value that conflicts with existing data or does not
-    fit its database column. `path` locates the field in the request body.
+    fit its database column. `field_path` locates the field in the request body.
     """
-    return ApiProblem(HTTPStatus.CONFLICT, errors=[(path, reason)])
+    return ApiProblem(HTTPStatus.CONFLICT, errors=[(field_path, reason)])
 
 
 def problem_from_validation_error(error: ValidationError) -> ApiProblem:

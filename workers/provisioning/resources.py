@@ -47,7 +47,7 @@ class ApiResource:
         return create_model(name, __base__=base, __doc__=base.__doc__, id=(self.id_type, ...))
 
     @cached_property
-    def batch_model(self) -> type[BaseModel]:
+    def patch_request_model(self) -> type[BaseModel]:
         """The pydantic model of a PATCH request body, which has a `put` list of records to write
         and a `delete` list of ids.
         """

@@ -17,7 +17,7 @@ RecordJson = dict[str, Any]  # a record as the API returns it
 BodyT = TypeVar("BodyT", bound=RequestBody)
 
 
-class RecordToWrite(NamedTuple, Generic[BodyT]):
+class ApiWriteOperation(NamedTuple, Generic[BodyT]):
     """A record to write. `location_in_batch` is its position in a PATCH batch, for error messages,
     and is empty for a PUT.
     """
@@ -78,11 +78,11 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
         """Return up to `limit` records that follow the id `after`."""
 
     @abstractmethod
-    def put(self, entries: Sequence[RecordToWrite[BodyT]]) -> int:
+    def put(self, entries: Sequence[ApiWriteOperation[BodyT]]) -> int:
         """Create or replace records with distinct ids, and return how many were created."""
 
     @abstractmethod
-    def delete(self, record_id: str, path: FieldPath) -> bool:
-        """Delete a record, and return False if it does not exist. `path` is the id's position in a
-        batch request, for error messages.
+    def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
+        """Delete a record, and return False if it does not exist. `error_field_path` is the id's
+        position in a batch request, for error messages.
         """

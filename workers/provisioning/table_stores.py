@@ -22,7 +22,7 @@ from proxy.features.auth.address_groups import AddressRow, parse_address_row
 from proxy.gateways.routes import SORT_ALGORITHM_BY_WEIGHT, WeightedDestinationNames
 from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
-from proxy.shm.shared_row_lists import pack_rows
+from proxy.shm.database_table_cache import pack_rows
 from proxy.storage import schema
 from proxy.storage.queries import encode_column_value
 from workers.provisioning.models import (
@@ -36,16 +36,16 @@ from workers.provisioning.models import (
 from workers.provisioning.problems import (
     ApiProblem,
     FieldPath,
-    conflict_problem,
     invalid_value_problem,
+    make_http_409_error,
 )
 from workers.provisioning.store import (
+    ApiWriteOperation,
     BodyT,
     ChangedRecords,
     ProvisioningRecordStore,
     RecordJson,
     RecordPage,
-    RecordToWrite,
 )
 from workers.settings.sections import Config
 from workers.storage import gateway_rows
@@ -61,7 +61,7 @@ _GATEWAY_PROBE_MODES: Final = ("never", "while_down", "always")  # indexed by `p
 Row = dict[str, Any]
 
 
-class TableStore(ProvisioningRecordStore[BodyT]):
+class SqlTableRepository(ProvisioningRecordStore[BodyT]):
     """Base class for provisioning API access to a table that is read as a whole, such as `domain`
     or `dr_rules`. One API record may consist of several rows.
     """
@@ -84,11 +84,11 @@ class TableStore(ProvisioningRecordStore[BodyT]):
         self._rows_by_record_id: defaultdict[str, list[Row]] = defaultdict(list)
         for row in _read_rows(connection, self.table_name):
             with suppress(ValueError):  # the server ignores this row too; `db check` reports it
-                for record_id in self.record_ids_of_row(row):
+                for record_id in self.api_ids_of_database_row(row):
                     self._rows_by_record_id[record_id].append(row)
 
     @abstractmethod
-    def record_ids_of_row(self, row: Row) -> Iterable[str]:
+    def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
         """Return the ids of the API records that a database row belongs to. Raise ValueError if the
         row is invalid.
         """
@@ -98,10 +98,10 @@ class TableStore(ProvisioningRecordStore[BodyT]):
         """Convert the database rows of one record to the fields of its API response."""
 
     @abstractmethod
-    def record_to_rows(self, entry: RecordToWrite[BodyT]) -> list[Row]:
+    def record_to_rows(self, entry: ApiWriteOperation[BodyT]) -> list[Row]:
         """Convert an API record to the database rows that store it."""
 
-    def pop_record_rows(self, record_id: str) -> list[Row]:
+    def pop_cached_rows_of_api_object(self, record_id: str) -> list[Row]:
         """Return the database rows of an API record and remove them from this object's cache. The
         caller then overwrites or deletes those rows.
         """
@@ -124,7 +124,7 @@ class TableStore(ProvisioningRecordStore[BodyT]):
         items = [document for item in ids[:limit] if (document := self.get(item))]
         return RecordPage(items, ids[limit - 1] if len(ids) > limit else None)
 
-    def put(self, entries: Sequence[RecordToWrite[BodyT]]) -> int:
+    def put(self, entries: Sequence[ApiWriteOperation[BodyT]]) -> int:
         """Create or replace API records and return how many were new. Existing rows are updated in
         place, so they keep their row ids and any columns that the API does not know.
         """
@@ -137,7 +137,7 @@ class TableStore(ProvisioningRecordStore[BodyT]):
                 self._adapt_row_to_table_columns(row, entry.location_in_batch)
                 for row in self.record_to_rows(entry)
             ]
-            old_rows = self.pop_record_rows(entry.id)
+            old_rows = self.pop_cached_rows_of_api_object(entry.id)
             pairs = zip(old_rows, rows, strict=False)
             changed += [(old, new) for old, new in pairs if old | new != old]
             surplus_rows += old_rows[len(rows) :]
@@ -151,12 +151,12 @@ class TableStore(ProvisioningRecordStore[BodyT]):
         self.changed_records.table = self.table_name
         return created_count
 
-    def delete(self, record_id: str, path: FieldPath) -> bool:
+    def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete the database rows of an API record, and return False if the record does not exist.
-        `path` is the id's position in a batch request, for error messages.
+        `error_field_path` is the id's position in a batch request, for error messages.
         """
         exists = record_id in self._rows_by_record_id
-        self._delete_rows(self.pop_record_rows(record_id))
+        self._delete_rows(self.pop_cached_rows_of_api_object(record_id))
         self.changed_records.table = self.table_name
         return exists
 
@@ -186,7 +186,7 @@ class TableStore(ProvisioningRecordStore[BodyT]):
                 schema.METADATA.tables[self.table_name].c[name].server_default, "arg", ""
             )
             if str(row[name]) != default:
-                raise conflict_problem(
+                raise make_http_409_error(
                     (*path, name), f"table {self.table_name} has no column {name}"
                 )
         return {name: value for name, value in row.items() if name in self._columns}
@@ -201,10 +201,12 @@ class TableStore(ProvisioningRecordStore[BodyT]):
             for row in rows
         ]
         if len(pack_rows(fields)) > self.config.storage.list_bytes:
-            raise conflict_problem((), f"table {self.table_name} would exceed [storage] list_bytes")
+            raise make_http_409_error(
+                (), f"table {self.table_name} would exceed [storage] list_bytes"
+            )
 
 
-class DomainStore(TableStore[Domain]):
+class DomainStore(SqlTableRepository[Domain]):
     """Reads and writes SIP domains in the database table `domain`."""
 
     table_name = "domain"
@@ -215,7 +217,7 @@ class DomainStore(TableStore[Domain]):
         """Return the domain in lower case and without a trailing dot."""
         return normalize_domain(record_id.encode()).decode()
 
-    def record_ids_of_row(self, row: Row) -> Iterable[str]:
+    def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
         """Return the API id of the record that a `domain` row belongs to, which is the domain
         name.
         """
@@ -229,7 +231,7 @@ class DomainStore(TableStore[Domain]):
             "attrs": read_text_column(row, "attrs"),
         }
 
-    def record_to_rows(self, entry: RecordToWrite[Domain]) -> list[Row]:
+    def record_to_rows(self, entry: ApiWriteOperation[Domain]) -> list[Row]:
         """Convert a domain from the API to its `domain` table row, returned as a one-element
         list.
         """
@@ -238,7 +240,7 @@ class DomainStore(TableStore[Domain]):
         return [{"domain": entry.id, "attrs": body.attrs, "accept_subdomain": subdomains}]
 
 
-class AddressStore(TableStore[AddressGroup]):
+class AddressStore(SqlTableRepository[AddressGroup]):
     """Reads and writes groups of trusted addresses in the database table `address`."""
 
     table_name = "address"
@@ -254,7 +256,7 @@ class AddressStore(TableStore[AddressGroup]):
             raise ValueError(f"the highest group number is {_MAX_ADDRESS_GROUP_ID}")
         return record_id
 
-    def record_ids_of_row(self, row: Row) -> Iterable[str]:
+    def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
         """Return the API id of the address group that an `address` row belongs to, which is its
         group number, as a one-element list.
         """
@@ -277,7 +279,7 @@ class AddressStore(TableStore[AddressGroup]):
             )
         return {"addresses": addresses}
 
-    def record_to_rows(self, entry: RecordToWrite[AddressGroup]) -> list[Row]:
+    def record_to_rows(self, entry: ApiWriteOperation[AddressGroup]) -> list[Row]:
         """Return one row per address, with the CIDR prefix length in the column `mask`."""
         rows = []
         for address in entry.body.addresses:
@@ -291,13 +293,13 @@ def _parse_address(row: Row) -> AddressRow:
     return parse_address_row([read_text_column(row, name).encode() for name in ADDRESS_COLUMNS])[0]
 
 
-class GatewayStore(TableStore[Gateway]):
+class GatewayStore(SqlTableRepository[Gateway]):
     """Reads and writes gateways in the database table `dr_gateways`."""
 
     table_name = "dr_gateways"
     column_missing_in_kamailio = "state"
 
-    def record_ids_of_row(self, row: Row) -> Iterable[str]:
+    def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
         """Return the API id of the record that a `dr_gateways` row belongs to, which is the
         gateway name.
         """
@@ -317,7 +319,7 @@ class GatewayStore(TableStore[Gateway]):
             **{name: read_text_column(row, name) for name in ("socket", "attrs", "description")},
         }
 
-    def record_to_rows(self, entry: RecordToWrite[Gateway]) -> list[Row]:
+    def record_to_rows(self, entry: ApiWriteOperation[Gateway]) -> list[Row]:
         """Convert a gateway from the API to its `dr_gateways` row, returned as a one-element
         list.
         """
@@ -338,7 +340,7 @@ class GatewayStore(TableStore[Gateway]):
             }
         ]
 
-    def put(self, entries: Sequence[RecordToWrite[Gateway]]) -> int:
+    def put(self, entries: Sequence[ApiWriteOperation[Gateway]]) -> int:
         """Write gateways; reject the request if the server could then no longer load the table."""
         added_ids = {entry.id for entry in entries} - self._rows_by_record_id.keys()
         if added_ids:
@@ -347,18 +349,18 @@ class GatewayStore(TableStore[Gateway]):
                 name for gateway in self.config.gateways.values() for name in gateway.members
             )
             if len(names) > MAX_GATEWAYS:
-                raise conflict_problem(
+                raise make_http_409_error(
                     (), f"a node supports at most {MAX_GATEWAYS:,} gateways and carriers"
                 )
         return super().put(entries)
 
-    def delete(self, record_id: str, path: FieldPath) -> bool:
+    def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete a gateway, unless a route or a carrier uses it."""
         if record_id in self._rows_by_record_id and (
             user := self._referrer_description_by_gateway.get(record_id)
         ):
-            raise conflict_problem(path, f"gateway {record_id} is used by {user}")
-        return super().delete(record_id, path)
+            raise make_http_409_error(error_field_path, f"gateway {record_id} is used by {user}")
+        return super().delete(record_id, error_field_path)
 
     @cached_property
     def _referrer_description_by_gateway(self) -> dict[str, str]:
@@ -373,7 +375,7 @@ class GatewayStore(TableStore[Gateway]):
         return usage
 
 
-class RouteStore(TableStore[Route]):
+class RouteStore(SqlTableRepository[Route]):
     """Reads and writes routes in the database table `dr_rules`, where one row can belong to
     several routing groups.
     """
@@ -382,7 +384,7 @@ class RouteStore(TableStore[Route]):
     column_missing_in_kamailio = "sort_alg"
     primary_key_column = "ruleid"
 
-    def record_ids_of_row(self, row: Row) -> Iterable[str]:
+    def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
         """Return the API ids of the routes that a `dr_rules` row belongs to: one
         "GROUP/PREFIX" for each routing group that the row lists.
         """
@@ -390,7 +392,7 @@ class RouteStore(TableStore[Route]):
         _rule_priority(row)  # raises for a row that `rows_to_record` could not convert
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
-    def pop_record_rows(self, record_id: str) -> list[Row]:
+    def pop_cached_rows_of_api_object(self, record_id: str) -> list[Row]:
         """Detach a route from its `dr_rules` rows, and return the rows that the caller must
         overwrite or delete.
 
@@ -398,7 +400,7 @@ class RouteStore(TableStore[Route]):
         route's group is removed from its `groupid` column.
         """
         group, own_rows = int(record_id.partition("/")[0]), []
-        for row in super().pop_record_rows(record_id):
+        for row in super().pop_cached_rows_of_api_object(record_id):
             if other_groups := [item for item in _group_ids(row) if item != group]:
                 self._update_rows([(row, {"groupid": ",".join(map(str, other_groups))})])
             else:
@@ -425,7 +427,7 @@ class RouteStore(TableStore[Route]):
         ]
         return {"rules": rules}
 
-    def record_to_rows(self, entry: RecordToWrite[Route]) -> list[Row]:
+    def record_to_rows(self, entry: ApiWriteOperation[Route]) -> list[Row]:
         """Convert a route from the API to `dr_rules` rows, one for each of its rules."""
         group, _, prefix = entry.id.partition("/")
         return [
@@ -444,7 +446,7 @@ class RouteStore(TableStore[Route]):
     def _format_gwlist(self, rule: Rule, path: FieldPath) -> str:
         for index, destination in enumerate(rule.gateways):
             if destination.name not in self._gateway_and_carrier_names:
-                raise conflict_problem(
+                raise make_http_409_error(
                     (*path, index, "name"), f"gateway {destination.name} does not exist"
                 )
         gwlist = ",".join(

@@ -25,9 +25,9 @@ from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import (
     DIGEST_HEX_LENGTH_BY_COLUMN,
     MAX_NAME_CHARS,
-    SubscriberWrite,
+    InvalidSubscriberError,
+    SubscriberUpdate,
     SubscriberWriteResult,
-    UserRejected,
 )
 
 _USER_CSV_COLUMNS: Final = ("username", "domain", "password", *DIGEST_HEX_LENGTH_BY_COLUMN)
@@ -78,7 +78,7 @@ class UserImport:
         # the lines that each warning applies to
         self._line_numbers_by_warning: dict[str, list[int]] = {}
         self._line_number_by_user: dict[tuple[str, str], int] = {}
-        self._users: dict[tuple[str, str], SubscriberWrite] = {}
+        self._users: dict[tuple[str, str], SubscriberUpdate] = {}
         self._csv_sheet = CsvFileReader(data, _USER_CSV_COLUMNS, encoding)
         if not {"password", *DIGEST_HEX_LENGTH_BY_COLUMN} & {*self._csv_sheet.columns}:
             raise SipherdError("the header has no column password or ha1")
@@ -130,7 +130,7 @@ class UserImport:
 
         try:
             run_in_db_transaction(url, transaction)
-        except UserRejected as error:
+        except InvalidSubscriberError as error:
             user = users[error.position_in_batch]
             raise SipherdError(
                 f"line {self._line_number_by_user[user.name, user.domain]}: {error}"
@@ -221,8 +221,8 @@ class UserImport:
             reason = "the username contains a space, quote or control character"
             raise SipherdError(reason) from None
 
-    def _parse_credentials(self, record: CsvRow, name: str, domain: str) -> SubscriberWrite:
-        """Return the `SubscriberWrite` for the user `name`@`domain`, with the credentials from the
+    def _parse_credentials(self, record: CsvRow, name: str, domain: str) -> SubscriberUpdate:
+        """Return the `SubscriberUpdate` for the user `name`@`domain`, with the credentials from the
         CSV row `record`.
 
         The password column is used if it is filled, and otherwise the hash columns such as `ha1`.
@@ -235,7 +235,7 @@ class UserImport:
             if password != password.strip():
                 self._add_warning("the password starts or ends with a space, which is kept", record)
             realm = auth.realm or domain or self._configured_domains[0]
-            return subscribers.build_password_write(
+            return subscribers.build_password_update(
                 name, domain, realm, password, auth.calculate_ha1
             )
         hashes = {
@@ -244,7 +244,7 @@ class UserImport:
             if (value := record.cells.get(column, "").strip().lower())
         }
         if hashes == {"ha1": _NO_CREDENTIALS_CELL_VALUE}:
-            return SubscriberWrite(
+            return SubscriberUpdate(
                 name, domain, dict.fromkeys(("password", *DIGEST_HEX_LENGTH_BY_COLUMN), "")
             )
         if not hashes:
@@ -254,7 +254,7 @@ class UserImport:
                 raise SipherdError(
                     f"{column} must have {DIGEST_HEX_LENGTH_BY_COLUMN[column]} hexadecimal digits"
                 )
-        return SubscriberWrite(name, domain, hashes)
+        return SubscriberUpdate(name, domain, hashes)
 
     def _add_warning(self, text: str, record: CsvRow) -> None:
         self._line_numbers_by_warning.setdefault(text, []).append(record.line_number)

@@ -13,17 +13,21 @@ from proxy.errors import SipherdError
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
-from workers.provisioning.problems import FieldPath, conflict_problem, invalid_value_problem
+from workers.provisioning.problems import FieldPath, invalid_value_problem, make_http_409_error
 from workers.provisioning.store import (
+    ApiWriteOperation,
     ProvisioningRecordStore,
     RecordJson,
     RecordPage,
-    RecordToWrite,
 )
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition
-from workers.storage.subscribers import SubscriberWrite, SubscriberWriteResult, UserRejected
+from workers.storage.subscribers import (
+    InvalidSubscriberError,
+    SubscriberUpdate,
+    SubscriberWriteResult,
+)
 
 DIGEST_ALGORITHM_BY_COLUMN: Final = {
     "ha1": "MD5",
@@ -105,7 +109,7 @@ class UserStore(ProvisioningRecordStore[User]):
         key = _subscriber_table_columns.username, _subscriber_table_columns.domain
         return _read_page(self, ALL_SUBSCRIBERS_QUERY, key, self._render, after, limit)
 
-    def put(self, entries: Sequence[RecordToWrite[User]]) -> int:
+    def put(self, entries: Sequence[ApiWriteOperation[User]]) -> int:
         """Create the given users, or change the credentials of existing ones. Return how many were
         created.
         """
@@ -114,8 +118,8 @@ class UserStore(ProvisioningRecordStore[User]):
             outcomes = subscribers.write_users(
                 self.connection, users, self.config.auth.calculate_ha1
             )
-        except UserRejected as error:
-            problem = invalid_value_problem if error.field == "password" else conflict_problem
+        except InvalidSubscriberError as error:
+            problem = invalid_value_problem if error.field == "password" else make_http_409_error
             raise problem(
                 (*entries[error.position_in_batch].location_in_batch, error.field), str(error)
             ) from None
@@ -124,11 +128,11 @@ class UserStore(ProvisioningRecordStore[User]):
         )
         return outcomes.count(SubscriberWriteResult.ADDED)
 
-    def delete(self, record_id: str, path: FieldPath) -> bool:
+    def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete the user with the id `record_id`, and that user's aliases.
 
-        Return False if the user does not exist. `path` is part of the base class's interface and is
-        not used.
+        Return False if the user does not exist. `error_field_path` is part of the base class's
+        interface and is not used.
         """
         user = _split_user_id(record_id)
         aliases = subscribers.delete_user(self.connection, *user)
@@ -140,7 +144,7 @@ class UserStore(ProvisioningRecordStore[User]):
         self.changed_records.changed_users_and_aliases.update(aliases)
         return True
 
-    def _build_user_write(self, entry: RecordToWrite[User]) -> SubscriberWrite:
+    def _build_user_write(self, entry: ApiWriteOperation[User]) -> SubscriberUpdate:
         name, domain = _split_user_id(entry.id)
         body, auth = entry.body, self.config.auth
         if body.password and body.ha1:
@@ -148,9 +152,9 @@ class UserStore(ProvisioningRecordStore[User]):
                 (*entry.location_in_batch, "ha1"), "give either password or ha1, not both"
             )
         if not body.password:
-            return SubscriberWrite(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
+            return SubscriberUpdate(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {})
         try:
-            return subscribers.build_password_write(
+            return subscribers.build_password_update(
                 name, domain, auth.realm or domain, body.password, auth.calculate_ha1
             )
         except SipherdError as error:
@@ -192,16 +196,16 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         key = _dbaliases_table_columns.alias_username, _dbaliases_table_columns.alias_domain
         return _read_page(self, select(schema.dbaliases_table), key, self._render, after, limit)
 
-    def put(self, entries: Sequence[RecordToWrite[Alias]]) -> int:
+    def put(self, entries: Sequence[ApiWriteOperation[Alias]]) -> int:
         """Create the given aliases, or point existing ones to other users. Return how many were
         created.
         """
         return sum(self._put_one(entry) for entry in entries)
 
-    def delete(self, record_id: str, path: FieldPath) -> bool:
+    def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete the alias with the id `record_id`, or return False if it does not exist.
 
-        `path` is part of the base class's interface and is not used.
+        `error_field_path` is part of the base class's interface and is not used.
         """
         self.changed_records.changed_users_and_aliases.add(_split_user_id(record_id))
         if self.get(record_id) is None:
@@ -212,14 +216,14 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         )
         return True
 
-    def _put_one(self, entry: RecordToWrite[Alias]) -> bool:
+    def _put_one(self, entry: ApiWriteOperation[Alias]) -> bool:
         """Write one alias and return True if it is new."""
         try:
             username, domain = _split_user_id(_canonical_user(entry.body.user, self.config))
         except ValueError as error:
             raise invalid_value_problem((*entry.location_in_batch, "user"), str(error)) from None
         if subscribers.find_user(self.connection, username, domain) is None:
-            raise conflict_problem(
+            raise make_http_409_error(
                 (*entry.location_in_batch, "user"), f"user {username}@{domain} does not exist"
             )
         alias_username, alias_domain = _split_user_id(entry.id)
@@ -228,7 +232,7 @@ class AliasStore(ProvisioningRecordStore[Alias]):
             reason = (
                 f"the database cannot distinguish it from {self._render(other_case_rows[0])['id']}"
             )
-            raise conflict_problem((*entry.location_in_batch, "id"), reason)
+            raise make_http_409_error((*entry.location_in_batch, "id"), reason)
         values = {"username": username, "domain": domain}
         if rows:
             is_existing_row = _dbaliases_table_columns.id.in_([row["id"] for row in rows])

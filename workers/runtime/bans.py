@@ -6,7 +6,7 @@ from typing import Final
 
 from proxy.limits import counters as counter_ids
 from proxy.limits.source_keys import TrustedNetworks, format_source_key, parse_source_key
-from proxy.script_tables.table import ScriptTable, ScriptTableContext
+from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.process_table import Counters
@@ -120,7 +120,7 @@ def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager
     if sources is None:
         return None
     counters = process_context.tables.process_table.counters(process_context.process_table_row)
-    table_context = ScriptTableContext(
+    table_context = KeyValueTableContext(
         process_context.config.node.id, HybridClock(), wall_ms, counters
     )
     return SourceBanManager(

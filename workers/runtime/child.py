@@ -18,16 +18,16 @@ from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from workers.settings.sections import Config
 from workers.system.priority import yield_cpu
-from workers.system.wakeups import ChangeReaderWaker
+from workers.system.wakeups import ChangeLogNotifier
 
 if TYPE_CHECKING:
     from proxy.sip.address import Address
     from workers.runtime.log_levels import SharedLogLevels
     from workers.runtime.logs import Log
-    from workers.runtime.mailbox import Mailbox
-    from workers.runtime.revision import SharedConfigReloadState
+    from workers.runtime.mailbox import IpcMailbox
+    from workers.runtime.revision import ConfigReloadCoordinator
     from workers.tables.shared_files import SharedTables
-    from workers.tables.streams import SharedStreamTransportResources
+    from workers.tables.streams import StreamListenersAndQueues
 
 
 from pathlib import Path
@@ -101,7 +101,7 @@ class ChildProcessContext:
     inbox_eventfds: list[int]  # one per worker index
     eventfds_of_change_readers: list[int]  # one per reader of the change ring
     # to be woken after a change, before this process sleeps
-    waker_for_table_change_readers: ChangeReaderWaker
+    waker_for_table_change_readers: ChangeLogNotifier
     wakeup_fd: int  # eventfd that wakes this process from a long sleep (wakeups.py)
     # time of the previous process's last heartbeat; 0 if there was none
     predecessor_last_heartbeat_at: float
@@ -110,13 +110,13 @@ class ChildProcessContext:
     supervisor_liveness_fd: int  # end of file: the supervisor is gone
     secret: bytes
     log: Log
-    clusterer_mailbox: Mailbox | None  # mailbox of the cluster replication process
-    lookups_mailbox: Mailbox | None  # mailbox of the HTTP lookup process
+    clusterer_mailbox: IpcMailbox | None  # mailbox of the cluster replication process
+    lookups_mailbox: IpcMailbox | None  # mailbox of the HTTP lookup process
     # tables shared with the streams (TCP/TLS/WebSocket) processes, if any
-    stream_tables: SharedStreamTransportResources | None
+    stream_tables: StreamListenersAndQueues | None
     log_levels: SharedLogLevels  # log levels
     # shared state through which a reload offers a configuration revision
-    config_reload_state: SharedConfigReloadState
+    config_reload_state: ConfigReloadCoordinator
     policy_bytecode: bytes  # the policy, compiled
     # prepares for a new configuration revision; run() may replace it
     reload_prepare_callback: ReloadPrepareCallback
@@ -126,7 +126,7 @@ class ChildProcessContext:
             setattr(self, name, value)
         self._on_ready_callback: Callable[[], object] | None = ready
         self._heartbeat_writer = self.tables.process_table.record_heartbeat
-        self.waker_for_table_change_readers = ChangeReaderWaker(
+        self.waker_for_table_change_readers = ChangeLogNotifier(
             self.tables.change_ring, getattr(self, "eventfds_of_change_readers", [])
         )
         self._config_reload_applier = ConfigReloadApplier(
@@ -170,7 +170,7 @@ class ChildProcessContext:
         yield_cpu()
 
     @property
-    def max_sleep_s(self) -> float:
+    def max_idle_between_heartbeats_s(self) -> float:
         """The longest time, in seconds, that this process may sleep when it is idle.
 
         It must wake up this often to send a heartbeat, or the supervisor would consider it hung.
@@ -272,7 +272,7 @@ class ConfigReloadApplier:
     revision.
     """
 
-    def __init__(self, reload_state: SharedConfigReloadState, row: int) -> None:
+    def __init__(self, reload_state: ConfigReloadCoordinator, row: int) -> None:
         self._config_reload_state = reload_state
         self._process_table_row = row
         self._last_seen_revision_number = reload_state.last_committed_or_aborted_revision
@@ -332,7 +332,7 @@ class ConfigReloadApplier:
             process_context.log.error("cannot apply configuration", error=repr(error))
             self._is_reload_in_progress = False
         if self._reload_commit_callback is not None or not self._is_reload_in_progress:
-            self._config_reload_state.report_prepare_result(
+            self._config_reload_state.report_readiness_for_revision(
                 self._process_table_row,
                 self._last_seen_revision_number,
                 self._is_reload_in_progress,

@@ -39,7 +39,7 @@ def create_dialog_tracker(
         return None
     table.slabs.preferred_free_list = process_context.process_table_row
     settings = process_context.config.dialog
-    rules = dialog_rules_from_config(process_context)
+    rules = dialog_tracking_settings_from_config(process_context)
     uses_quotas = gateway_quota_cluster_id(process_context.config) > 0
     profiles = DialogProfiles(
         profile_table, settings.profiles, settings.profiles_no_value, uses_quotas
@@ -62,14 +62,18 @@ def create_subscription_store(
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
-def dialog_rules_from_config(process_context: ChildProcessContext) -> DialogTrackingSettings:
+def dialog_tracking_settings_from_config(
+    process_context: ChildProcessContext,
+) -> DialogTrackingSettings:
     """Build the `DialogTrackingSettings` from the configuration of this process."""
     config = process_context.config
     nodes = config.is_data_kind_replicated("dialogs"), config.cluster.anycast
-    return build_dialog_rules(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
+    return build_dialog_tracking_settings(
+        config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes
+    )
 
 
-def build_dialog_rules(
+def build_dialog_tracking_settings(
     settings: DialogSettings,
     node: int,
     timer_c: int,
@@ -100,7 +104,7 @@ class DialogStateLogger:
     def __init__(self, log: Log) -> None:
         self._log = log
 
-    def sync_with_log_level(self, tracker: DialogTracker) -> None:
+    def enable_if_debug_level(self, tracker: DialogTracker) -> None:
         """Turn the logging of dialog state changes on or off to match the current log level.
 
         The logger is attached to `tracker` only while debug logging is enabled. Called once a
@@ -138,7 +142,7 @@ def enable_dialog_tracking(
             bridges.on_worker_message
         )
         worker.internal_message_handlers[int(InternalMessage.DIALOG_TIMER_EXPIRED)] = (
-            own_requests.run_pending_dialog_actions
+            own_requests.send_due_requests_for_dialog
         )
         worker.internal_message_handlers[int(InternalMessage.PING_DIALOG)] = (
             own_requests.probe_dialog
@@ -154,6 +158,6 @@ def enable_dialog_tracking(
             notify_sender.send_or_queue_notify
         )
         worker.internal_message_handlers[int(InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT)] = (
-            notify_sender.store_subscribers_at_limit
+            notify_sender.set_watchers_at_subscription_limit
         )
     return DialogStateLogger(process_context.log)

@@ -150,14 +150,15 @@ def build_gateway_set_definitions(
         item for gateway_set in sets.values() if has_tables for item in gateway_set.members.items()
     ]
     accounts = {
-        name: settings_shared_across_sets(build_gateway_entry(name, member))
+        name: carrier_account_settings(gateway_entry_from_settings(name, member))
         for name, member in configured_gateways
     }
     for section_name, gateway_set in sets.items():
         options = (gateway_set.order, gateway_set.probe, gateway_set.keep_uri)
         if not gateway_set.table:
             members = [
-                build_gateway_entry(name, member) for name, member in gateway_set.members.items()
+                gateway_entry_from_settings(name, member)
+                for name, member in gateway_set.members.items()
             ]
             groups[section_name] = GatewaySetDefinition(*options, members=members)
             continue
@@ -182,35 +183,40 @@ def build_gateway_set_definitions(
     return groups
 
 
-def settings_shared_across_sets(entry: GatewayEntry) -> dict[str, Any]:
+def carrier_account_settings(gateway: GatewayEntry) -> dict[str, Any]:
     """Return a gateway's carrier account settings as a dict of field name to value.
 
     These settings describe this server's account with the carrier. They include the credentials,
-    the outbound registration and `entry.our_name`, the name by which the gateway knows this server.
-    They apply in every gateway set that contains the gateway.
+    the outbound registration and `gateway.our_name`, the name by which the gateway knows this
+    server. They apply in every gateway set that contains the gateway.
     """
-    account_fields = {*REGISTRATION_FIELDS} - {"uri", "socket"} if entry.username else ()
-    extension_names = [item for item in ("our_name", "user", "sources") if getattr(entry, item)]
-    return {item: getattr(entry, item) for item in (*account_fields, *extension_names)}
+    account_fields = {*REGISTRATION_FIELDS} - {"uri", "socket"} if gateway.username else ()
+    extension_names = [item for item in ("our_name", "user", "sources") if getattr(gateway, item)]
+    return {item: getattr(gateway, item) for item in (*account_fields, *extension_names)}
 
 
-def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayEntry:
-    """Convert the settings `member` of the gateway `name` in a `[gateways]` section to a
+def gateway_entry_from_settings(
+    name: str, gateway_settings: settings.GatewaySettings
+) -> GatewayEntry:
+    """Convert the settings `gateway_settings` of the gateway `name` in a `[gateways]` section to a
     `GatewayEntry`, the gateway definition used at run time.
     """
-    user, uri = member.username, parse_uri(member.uri.encode())
+    user, uri = gateway_settings.username, parse_uri(gateway_settings.uri.encode())
     default_aor = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
-    aor = member.aor or (f"sip:{user}" if "@" in user else default_aor)
+    aor = gateway_settings.aor or (f"sip:{user}" if "@" in user else default_aor)
     entry = GatewayEntry(
-        name, **{field: getattr(member, field) for field in _SETTINGS_COPIED_TO_GATEWAY_ENTRY}
+        name,
+        **{field: getattr(gateway_settings, field) for field in _SETTINGS_COPIED_TO_GATEWAY_ENTRY},
     )
     return entry._replace(
-        socket="" if member.listener is None else str(member.listener),
-        register=member.register_seconds,
-        registrar=member.registrar or ("" if aor == default_aor else _aor_domain_uri(aor)),
+        socket="" if gateway_settings.listener is None else str(gateway_settings.listener),
+        register=gateway_settings.register_seconds,
+        registrar=gateway_settings.registrar
+        or ("" if aor == default_aor else _aor_domain_uri(aor)),
         aor=aor,
-        sources=tuple(map(str, member.sources)),
-        contact=member.contact or _build_register_contact(aor, member.our_name, uri),
+        sources=tuple(map(str, gateway_settings.sources)),
+        contact=gateway_settings.contact
+        or _build_register_contact(aor, gateway_settings.our_name, uri),
     )
 
 
@@ -249,13 +255,13 @@ def unique_gateway_entries(gateway_sets: GatewaySetsByName) -> Iterator[GatewayE
 
 
 def build_gateways(
-    source: GatewayDefinitionSource,
-    table: GatewayTable,
+    definitions: GatewayDefinitionSource,
+    shared_state: GatewayTable,
     random_float: Callable[[], float] = random.random,
 ) -> Gateways:
     """Build the `Gateways` object through which a worker's policy routes requests to gateway sets.
-    `source` provides the definitions, `table` holds the gateways' shared state, and `random_float`
-    supplies random numbers for gateway selection.
+    `definitions` provides the definitions, `shared_state` holds the gateways' shared state, and
+    `random_float` supplies random numbers for gateway selection.
     """
     from proxy.features.gateways.failover import (
         Gateways,  # imports all of routing, which only workers load
@@ -267,13 +273,13 @@ def build_gateways(
     ] = {}  # the same gateway may have a prefix in one set only
     sets = {}
     router = None
-    for set_name, group in source.gateway_sets.items():
+    for set_name, group in definitions.gateway_sets.items():
         members = []
         for entry in group.members:
             gateway = gateway_cache.get((entry, group.keeps_request_uri))
             if gateway is None:
                 try:
-                    row = table.find_or_allocate_row(entry.name.encode(), now)
+                    row = shared_state.find_or_allocate_row(entry.name.encode(), now)
                 except TableFull:
                     continue
                 gateway = gateway_cache[entry, group.keeps_request_uri] = Gateway(
@@ -284,26 +290,26 @@ def build_gateways(
         sets[set_name] = GatewaySet(
             members, SELECTION_ORDERS_BY_NAME[group.selection_order], is_dispatcher_set
         )
-        if group.database_table == DR_GATEWAYS_TABLE and source.route_snapshot is not None:
+        if group.database_table == DR_GATEWAYS_TABLE and definitions.route_snapshot is not None:
             router = build_router_from_dr_rules(
-                source.route_snapshot, source.data_from_database, members, table
+                definitions.route_snapshot, definitions.data_from_database, members, shared_state
             )
-    gateways = Gateways(sets, table, random_float, router)
+    gateways = Gateways(sets, shared_state, random_float, router)
     for name in (
         name
-        for gateway_entry in unique_gateway_entries(source.gateway_sets)
+        for gateway_entry in unique_gateway_entries(definitions.gateway_sets)
         for name in gateway_entry.resource_limits
     ):
         with suppress(ShmError):
-            table.find_or_allocate_row(name, now)
+            shared_state.find_or_allocate_row(name, now)
     return gateways
 
 
 def build_router_from_dr_rules(
     route_table: RouteTable,
     table_data: Mapping[str, Any],
-    members: list[Gateway],
-    table: GatewayTable,
+    gateway_set: list[Gateway],
+    gateway_state_table: GatewayTable,
 ) -> DynamicRouter:
     """Build the `DynamicRouter`, the equivalent of OpenSIPS' drouting module.
 
@@ -313,21 +319,26 @@ def build_router_from_dr_rules(
         route_table: The routing rules, by group and prefix.
         table_data: The other data loaded from the database, including the carriers and each user's
             routing group.
-        members: The gateways of the `dr_gateways` table.
-        table: The shared-memory table that records which gateways and carriers are disabled.
+        gateway_set: The gateways of the `dr_gateways` table.
+        gateway_state_table: The shared-memory table that records which gateways and carriers are
+        disabled.
     """
     carriers = {name: Carrier(*item) for name, item in table_data["carriers"].items()}
     now, rows = int(time.time()), {}
     for name in carriers:
         with suppress(TableFull):
-            rows[name] = table.find_or_allocate_row(
+            rows[name] = gateway_state_table.find_or_allocate_row(
                 build_carrier_entry(name, True).name.encode(), now
             )
 
     def is_enabled(name: str) -> bool:
-        return not table.is_disabled(rows[name]) if name in rows else carriers[name].enabled
+        return (
+            not gateway_state_table.is_disabled(rows[name])
+            if name in rows
+            else carriers[name].enabled
+        )
 
-    gateways = {item.name: item for item in members}
+    gateways = {item.name: item for item in gateway_set}
     return DynamicRouter(
         route_table, gateways, carriers, table_data["users"], decode_routing_rules, is_enabled
     )
@@ -389,8 +400,8 @@ def is_gateway_enabled(entry: GatewayEntry, state_store: GatewayStateStore | Non
     return override.payload[0] != 0
 
 
-def find_outdated_enable_overrides(
-    source: GatewayDefinitionSource,
+def find_outdated_admin_state_overrides(
+    definitions: GatewayDefinitionSource,
     state_store: GatewayStateStore,
     previous: set[GatewayStateRecord],
     now_ms: int,
@@ -405,12 +416,14 @@ def find_outdated_enable_overrides(
     """
     commands = {
         item.gateway_or_node_key[-1]: item
-        for item in state_store.records_of_kind(RECORD_KIND_ADMIN_STATE)
+        for item in state_store.iter_states_of_type(RECORD_KIND_ADMIN_STATE)
         if len(item.payload) == 2
     }
     outdated = set()
     for entry in (
-        (*unique_gateway_entries(source.gateway_sets), *source.carriers) if commands else ()
+        (*unique_gateway_entries(definitions.gateway_sets), *definitions.carriers)
+        if commands
+        else ()
     ):
         command = commands.get(entry.name.encode())
         if command is not None and command.payload[1] != entry.enabled:
@@ -420,16 +433,19 @@ def find_outdated_enable_overrides(
     return outdated
 
 
-def set_enabled_override(
-    entry: GatewayEntry, enabled: bool, state_store: GatewayStateStore, now_ms: int
+def override_gateway_admin_state(
+    gateway: GatewayEntry, enabled: bool, state_store: GatewayStateStore, now_ms: int
 ) -> None:
     """Store an operator's command to enable or disable a gateway on all nodes. It overrides the
     `enabled` value in the gateway's definition. If the two agree, any stored override is removed
     instead.
     """
-    if enabled == entry.enabled:
-        state_store.remove_state(RECORD_KIND_ADMIN_STATE, entry.name.encode(), now_ms)
+    if enabled == gateway.enabled:
+        state_store.remove_state(RECORD_KIND_ADMIN_STATE, gateway.name.encode(), now_ms)
     else:
         state_store.write_state(
-            RECORD_KIND_ADMIN_STATE, entry.name.encode(), bytes((enabled, entry.enabled)), now_ms
+            RECORD_KIND_ADMIN_STATE,
+            gateway.name.encode(),
+            bytes((enabled, gateway.enabled)),
+            now_ms,
         )

@@ -14,8 +14,8 @@ from typing import Final
 
 from proxy.constants import BRIDGED_LEG_ACTION_DUE_IPC_TYPE, CALL_PICKUP_IPC_TYPE
 from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
-from proxy.shm.draining_calls import DrainingWorkerCalls
-from proxy.shm.inbox import Inbox
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.policy_events import POLICY_EVENT_MESSAGE_TYPE
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import ChildProcessContext
@@ -113,7 +113,7 @@ def count_lost_message(process_context: ChildProcessContext) -> None:
     )
 
 
-def get_worker_inbox(process_context: ChildProcessContext, worker_index: int) -> Inbox:
+def get_worker_inbox(process_context: ChildProcessContext, worker_index: int) -> InterProcessQueue:
     """Return the shared-memory inbox of the worker with index `worker_index`.
 
     If that worker was started after this process, the inbox file is mapped on first use.
@@ -122,15 +122,15 @@ def get_worker_inbox(process_context: ChildProcessContext, worker_index: int) ->
     inbox = inboxes[worker_index]
     if inbox is None:
         directory = process_context.config.node.runtime_dir
-        inbox = inboxes[worker_index] = Inbox.open_as_sender(
+        inbox = inboxes[worker_index] = InterProcessQueue.open_as_sender(
             str(directory / inbox_file_name(worker_index))
         )
     return inbox
 
 
-def get_call_set_of_draining_worker(
+def get_call_ids_of_draining_worker(
     process_context: ChildProcessContext, worker_index: int
-) -> DrainingWorkerCalls:
+) -> CallIdsOfDrainingWorker:
     """Return the shared-memory set of calls that a draining worker still owns. The file is mapped
     on first use.
     """
@@ -138,7 +138,7 @@ def get_call_set_of_draining_worker(
     if calls is None:
         path = process_context.config.node.runtime_dir / draining_calls_file_name(worker_index)
         calls = process_context.tables.calls_of_draining_workers[worker_index] = (
-            DrainingWorkerCalls.open_shared(str(path))
+            CallIdsOfDrainingWorker.open_shared(str(path))
         )
     return calls
 
@@ -150,7 +150,7 @@ def worker_index_for_call(process_context: ChildProcessContext, call_id_hash: in
     """
     tables = process_context.tables
     for slot in tables.worker_table.draining_slots():
-        if get_call_set_of_draining_worker(process_context, slot).contains_call(call_id_hash):
+        if get_call_ids_of_draining_worker(process_context, slot).contains_call(call_id_hash):
             return slot
     return tables.worker_by_call_id_shard.owning_worker(call_id_hash)
 
@@ -184,14 +184,14 @@ class RetryingInboxSender:
         self.pending_messages: deque[tuple[float, int, int, bytes]] = deque()
         self._lock = threading.Lock()
 
-    def send(self, worker: int, message: int, data: bytes) -> None:
+    def send(self, worker: int, message_type: int, data: bytes) -> None:
         """Send a message to a worker, or queue it if that fails or older messages are queued."""
         with self._lock:
             if self.pending_messages or not _push_message(
-                self.process_context, worker, message, data
+                self.process_context, worker, message_type, data
             ):
                 self.pending_messages.append(
-                    (time.monotonic() + _MESSAGE_RETRY_TIMEOUT_S, worker, message, data)
+                    (time.monotonic() + _MESSAGE_RETRY_TIMEOUT_S, worker, message_type, data)
                 )
                 if len(self.pending_messages) > MAX_MESSAGES_AWAITING_RETRY:
                     self.pending_messages.popleft()

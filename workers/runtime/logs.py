@@ -23,7 +23,7 @@ from typing import Any, Final
 import orjson
 
 from proxy.shm.history import HistoryEvent
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from workers.runtime.log_levels import SharedLogLevels, log_level_threshold
 from workers.system.terminal_json import terminal_safe_json
 
@@ -102,13 +102,13 @@ class Log:
         self._line_writer = write
         self._rate_limiter = LogRateLimiter()
         self._pid = os.getpid()
-        self._event_history_queue: Inbox | None = None
+        self._event_history_queue: InterProcessQueue | None = None
         self._on_event_history_push_failed: Callable[[], object] = int
 
     # -- event history ----------------------------------------------------------------------------
 
     def set_event_history_queue(
-        self, events: Inbox | None, count_lost: Callable[[], object]
+        self, events: InterProcessQueue | None, count_lost: Callable[[], object]
     ) -> None:
         """Set the shared-memory queue to which `add_to_event_history` sends events.
 
@@ -314,7 +314,7 @@ class LogSink:
         return bool(self._write_buffer)
 
     @property
-    def backlog(self) -> bytes:
+    def buffered_lines(self) -> bytes:
         """The buffered log lines that the destination has not accepted yet."""
         return bytes(self._write_buffer)
 

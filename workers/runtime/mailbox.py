@@ -8,11 +8,11 @@ from dataclasses import dataclass
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.shm.arena import Arena
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from workers.system.wakeups import wake_inbox_owner
 
 
-def push_and_wake(inbox: Inbox, eventfd: int, data: bytes) -> bool:
+def push_and_wake(inbox: InterProcessQueue, eventfd: int, data: bytes) -> bool:
     """Append a message to a shared-memory queue, and wake the queue's reader through `eventfd`.
 
     Return False if the queue is full.
@@ -24,30 +24,32 @@ def push_and_wake(inbox: Inbox, eventfd: int, data: bytes) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Mailbox:
+class IpcMailbox:
     """A message queue between processes: a ring buffer in shared memory, and an eventfd that wakes
     its one reader.
     """
 
-    inbox: Inbox
+    inbox: InterProcessQueue
     eventfd: int
 
     @classmethod
-    def open(cls, size: int) -> Mailbox:
+    def open(cls, size: int) -> IpcMailbox:
         """Create an empty mailbox to share with child processes.
 
         `size` is its capacity in bytes and must be a power of two.
         """
-        return cls(Inbox.create(None, size), os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
+        return cls(
+            InterProcessQueue.create(None, size), os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        )
 
     @classmethod
-    def from_inherited_fds(cls, fds: tuple[int, ...], name: str) -> Mailbox:
+    def from_inherited_fds(cls, fds: tuple[int, ...], name: str) -> IpcMailbox:
         """Open a mailbox that was inherited from the previous program version in a live upgrade.
 
         `fds` holds two file descriptors: the shared memory with the messages, and the eventfd.
         """
         ring, eventfd = fds
-        return cls(Inbox.from_arena(Arena.inherit(ring, name)), eventfd)
+        return cls(InterProcessQueue.from_shared_memory(Arena.inherit(ring, name)), eventfd)
 
     @property
     def fds(self) -> tuple[int, int]:

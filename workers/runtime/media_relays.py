@@ -15,7 +15,7 @@ from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, GatewayStateSt
 from proxy.errors import TableFull
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
-from workers.runtime.gateways import is_gateway_enabled, set_enabled_override
+from workers.runtime.gateways import is_gateway_enabled, override_gateway_admin_state
 from workers.settings.media import RELAY_SET_SEPARATOR, MediaSettings
 
 # snapshot key for the rows of the rtpengine table
@@ -87,11 +87,18 @@ def is_relay_enabled_in_any_set(
 
 
 def set_relay_enabled(
-    set_number: int, entry: GatewayEntry, enabled: bool, state_store: GatewayStateStore, now_ms: int
+    set_number: int,
+    media_relay: GatewayEntry,
+    enabled: bool,
+    state_store: GatewayStateStore,
+    now_ms: int,
 ) -> None:
     """Enable or disable a media relay in one set, cluster-wide."""
     state_store.write_state(
-        RECORD_KIND_ADMIN_STATE, _relay_override_key(set_number, entry), bytes((enabled,)), now_ms
+        RECORD_KIND_ADMIN_STATE,
+        _relay_override_key(set_number, media_relay),
+        bytes((enabled,)),
+        now_ms,
     )
 
 
@@ -103,7 +110,7 @@ def set_relay_enabled_in_all_sets(
     now_ms: int,
 ) -> None:
     """Enable or disable a media relay in all sets, clearing any per-set overrides."""
-    set_enabled_override(entry, enabled, state_store, now_ms)
+    override_gateway_admin_state(entry, enabled, state_store, now_ms)
     for set_id in sets:
         state_store.remove_state(
             RECORD_KIND_ADMIN_STATE, _relay_override_key(set_id, entry), now_ms

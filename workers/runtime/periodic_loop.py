@@ -28,8 +28,13 @@ def run_periodic_loop(
     while True:
         process_context.heartbeat()
         wait_ms = tick(time.monotonic(), time.time_ns() // 1_000_000)
-        process_context.waker_for_table_change_readers.wake()
-        ready = [fd for fd, _ in poll.poll(min(wait_ms, int(1_000 * process_context.max_sleep_s)))]
+        process_context.waker_for_table_change_readers.wake_readers()
+        ready = [
+            fd
+            for fd, _ in poll.poll(
+                min(wait_ms, int(1_000 * process_context.max_idle_between_heartbeats_s))
+            )
+        ]
         if ready == [wakeup.fileno()]:
             wakeup.clear_wakeup()
         elif ready:

@@ -81,7 +81,7 @@ class RoutingRuleProvider(Protocol):
     data_from_database: dict[str, list[str]]
 
 
-class TimeBasedRuleActivator:
+class RoutingScheduleEvaluator:
     """Keeps track of which time conditions of routing rules (`dr_rules.timerec`) apply now.
 
     It stores one flag per condition in the shared route table, where the workers read it.
@@ -91,21 +91,23 @@ class TimeBasedRuleActivator:
         self._last_seen_route_table: RouteTable | None = None
         self._time_condition_predicates: list[TimePredicate] = []
 
-    def update_active_flags(self, source: RoutingRuleProvider, wall: int) -> None:
+    def update_active_time_conditions(
+        self, rule_provider: RoutingRuleProvider, wall_time: int
+    ) -> None:
         """Recompute which time conditions (`timerec`) of the routing rules apply now. Call this
         once a second.
         """
-        if source.route_snapshot is None:
+        if rule_provider.route_snapshot is None:
             return
-        if source.route_snapshot is not self._last_seen_route_table:
-            self._last_seen_route_table = source.route_snapshot
+        if rule_provider.route_snapshot is not self._last_seen_route_table:
+            self._last_seen_route_table = rule_provider.route_snapshot
             self._time_condition_predicates = [
-                parse_timerec(item) for item in source.data_from_database["times"]
+                parse_timerec(item) for item in rule_provider.data_from_database["times"]
             ]
-        now = datetime.fromtimestamp(wall, UTC)
+        now = datetime.fromtimestamp(wall_time, UTC)
         for index, is_active_at in enumerate(self._time_condition_predicates):
-            if source.route_snapshot.is_time_window_active(index) != is_active_at(now):
-                source.route_snapshot.set_time_window_active(index, is_active_at(now))
+            if rule_provider.route_snapshot.is_time_window_active(index) != is_active_at(now):
+                rule_provider.route_snapshot.set_time_window_active(index, is_active_at(now))
 
 
 def parse_timerec(text: str) -> TimePredicate:

@@ -24,12 +24,12 @@ class ReloadOutcome(NamedTuple):
     refused: tuple[str, ...] = ()  # why the last reload was rejected
 
     @classmethod
-    def read(cls, page: SharedByteString) -> ReloadOutcome:
+    def read(cls, shared_buffer: SharedByteString) -> ReloadOutcome:
         """Read the outcome of the last configuration reload from shared memory."""
-        return cls(**json.loads(page.read() or b"{}"))
+        return cls(**json.loads(shared_buffer.read() or b"{}"))
 
-    def write(self, page: SharedByteString) -> None:
-        """Write this reload outcome as JSON to the shared memory `page`, for `sipherd reload` to
-        read.
+    def write(self, shared_buffer: SharedByteString) -> None:
+        """Write this reload outcome as JSON to the shared memory `shared_buffer`, for `sipherd
+        reload` to read.
         """
-        page.write(json.dumps(self._asdict()).encode())
+        shared_buffer.write(json.dumps(self._asdict()).encode())

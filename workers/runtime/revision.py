@@ -1,7 +1,7 @@
 """Distributes a reloaded configuration and policy to all processes with a two-phase commit.
 
 A revision is one numbered version of the configuration and policy. It is exchanged through
-`SharedConfigReloadState`, which is mapped before the first fork.
+`ConfigReloadCoordinator`, which is mapped before the first fork.
 
 The supervisor proposes a revision. Each process prepares for it and records whether it can apply
 it. The supervisor then either commits the revision, so that all processes apply it, or withdraws
@@ -55,7 +55,7 @@ class ConfigRevision:
         return revision
 
 
-class SharedConfigReloadState:
+class ConfigReloadCoordinator:
     """Shared memory that coordinates a configuration reload among all processes.
 
     The supervisor offers a new configuration revision here, and each process votes on whether it
@@ -77,7 +77,7 @@ class SharedConfigReloadState:
     def store_revision(self, revision: ConfigRevision) -> None:
         """Write a new configuration revision to shared memory in preparation for a reload.
 
-        The other processes do not read it until `propose_new_config()` is called.
+        The other processes do not read it until `ask_processes_to_prepare()` is called.
         """
         text = revision.to_bytes()
         if len(text) > CONFIG_RELOAD_SHM_BYTES - _REVISION_DATA_OFFSET:
@@ -85,7 +85,7 @@ class SharedConfigReloadState:
         self._header_u32s[_INDEX_OF_CONFIG_LENGTH] = len(text)
         self._mmap[_REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET + len(text)] = text
 
-    def propose_new_config(self) -> None:
+    def ask_processes_to_prepare(self) -> None:
         """Ask every process to prepare for the new configuration written by `store_revision()`."""
         self._header_u32s[_INDEX_OF_PROPOSED_REVISION] += 1
 
@@ -151,7 +151,7 @@ class SharedConfigReloadState:
         """Record which configuration revision a process is running."""
         self._header_u32s[_INDEX_OF_REVISIONS_BY_PROCESS + process_table_row] = revision_number
 
-    def report_prepare_result(
+    def report_readiness_for_revision(
         self, process_table_row: int, revision_number: int, ready: bool
     ) -> None:
         """Report to the supervisor whether a process can apply a new configuration revision.

@@ -18,8 +18,8 @@ cdef class StorageClient:
     cdef readonly long long last_query_id
     cdef readonly dict in_flight_queries
     @cython.locals(message=bytes)
-    cpdef query(self, object kind, list fields, AsyncOperation pending, double seconds=*)
-    cpdef enqueue_query(self, bytes message, AsyncOperation pending)
+    cpdef query(self, object kind, list fields, AsyncOperation result_future, double timeout_s=*)
+    cpdef enqueue_query(self, bytes message, AsyncOperation result_future)
     @cython.locals(in_flight=InFlightStorageQuery)
     cpdef on_result_part(self, bytes data)
     @cython.locals(in_flight=InFlightStorageQuery)

@@ -23,13 +23,13 @@ from proxy.storage.queries import (
     FieldValues,
     QueryStatus,
     StorageQuery,
-    decode_result_part,
+    decode_query_result_chunk,
     encode_storage_query,
 )
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, count_lost_message
-from workers.runtime.mailbox import Mailbox, push_and_wake
+from workers.runtime.mailbox import IpcMailbox, push_and_wake
 
 QUERY_ID_MASK: Final = 0xFFFF_FFFF
 _QUERY_RESEND_DELAY_S: Final = 0.1
@@ -95,9 +95,9 @@ def _is_storage_ready(process_context: ChildProcessContext) -> bool:
     return is_all_down or status["loaded"] or LOCATION_TABLE_ID in status["tables"]
 
 
-def mailbox_for_storage_queries(process_context: ChildProcessContext) -> Mailbox:
+def mailbox_for_storage_queries(process_context: ChildProcessContext) -> IpcMailbox:
     """Return the mailbox in which the storage process receives queries."""
-    return Mailbox(
+    return IpcMailbox(
         process_context.tables.storage_query_inbox,
         process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE],
     )
@@ -143,19 +143,19 @@ class StorageClient:
         worker.internal_message_handlers[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
     def query(
-        self, kind: int, fields: FieldValues, pending: AsyncOperation, seconds: float = 0.0
+        self, kind: int, fields: FieldValues, result_future: AsyncOperation, timeout_s: float = 0.0
     ) -> None:
-        """Send a database query to the storage process. The future `pending` receives a
+        """Send a database query to the storage process. The future `result_future` receives a
         `StorageResult`, or `TIMED_OUT`.
 
-        `seconds` is the time limit; 0 means the configured timeout. The result is
+        `timeout_s` is the time limit; 0 means the configured timeout. The result is
         `STORAGE_UNAVAILABLE_RESULT` if storage is not in use.
         """
         if not self.has_storage_process:
-            pending.finish(STORAGE_UNAVAILABLE_RESULT)
+            result_future.finish(STORAGE_UNAVAILABLE_RESULT)
             return
         if not self.worker.pending_policy_operations.try_add_with_timeout(
-            pending, seconds or self.query_timeout_s, self.worker.now
+            result_future, timeout_s or self.query_timeout_s, self.worker.now
         ):
             return
         self.last_query_id = self.last_query_id + 1 & QUERY_ID_MASK
@@ -164,17 +164,17 @@ class StorageClient:
         )
         self._drop_expired_queries()
         self.in_flight_queries[self.last_query_id] = InFlightStorageQuery(
-            pending, self.worker.now + LATE_QUERY_RESULT_WAIT_S
+            result_future, self.worker.now + LATE_QUERY_RESULT_WAIT_S
         )
-        self.enqueue_query(message, pending)
+        self.enqueue_query(message, result_future)
 
-    def enqueue_query(self, message: bytes, pending: AsyncOperation) -> None:
+    def enqueue_query(self, message: bytes, result_future: AsyncOperation) -> None:
         """Send the encoded query `message` to the storage process. If that process's queue is full,
-        start a timer to try again. `pending` is the future that awaits the result.
+        start a timer to try again. `result_future` is the future that awaits the result.
         """
         wake_fd = self.process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE]
         if not push_and_wake(self.process_context.tables.storage_query_inbox, wake_fd, message):
-            retry_timer = _StorageQueryRetryTimer(self, message, pending)
+            retry_timer = _StorageQueryRetryTimer(self, message, result_future)
             self.worker.transaction_layer.timers.start(
                 self.worker.now, _QUERY_RESEND_DELAY_S, retry_timer, 0
             )
@@ -184,7 +184,7 @@ class StorageClient:
         the last one, complete the query's future with all rows.
         """
         try:
-            query_id, status, has_more, rows = decode_result_part(data)
+            query_id, status, has_more, rows = decode_query_result_chunk(data)
         except ValueError:
             return
         in_flight = self.in_flight_queries.get(query_id)

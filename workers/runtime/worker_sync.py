@@ -19,7 +19,7 @@ _WORKER_CONFIRMATION_TIMEOUT_S: Final = 5.0
 _SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
 
 
-def refresh_worker_table_caches(
+def refresh_caches_in_all_workers(
     process_context: ChildProcessContext, message: InternalMessage
 ) -> None:
     """Make all workers use the latest data loaded from the database, and wait until they confirm.
@@ -45,12 +45,14 @@ def refresh_worker_table_caches(
             waiting &= set(process_context.tables.worker_table.active_slots())
 
 
-def confirm_table_cache_refresh(process_context: ChildProcessContext, address: bytes) -> None:
+def acknowledge_cache_refresh(
+    process_context: ChildProcessContext, requester_address: bytes
+) -> None:
     """Confirm to the requesting process that this worker now uses the latest database tables or
     gateways.
 
-    The confirmation is sent to the Unix socket at `address`, without blocking.
+    The confirmation is sent to the Unix socket at `requester_address`, without blocking.
     """
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
     with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as sender:
-        sender.sendto(process_context.index.to_bytes(2, "little"), address)
+        sender.sendto(process_context.index.to_bytes(2, "little"), requester_address)

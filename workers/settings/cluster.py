@@ -224,7 +224,7 @@ class ClusterMembershipSettings(SettingsSection):
         return self
 
 
-class AdditionalClusterSettings(ClusterMembershipSettings):
+class SecondaryClusterSettings(ClusterMembershipSettings):
     """Membership of this node in a further cluster, which shares the main cluster's sockets."""
 
     id: Annotated[WholeNumber, Field(ge=1, le=65_535)]
@@ -317,7 +317,7 @@ class ClusterSettings(ClusterMembershipSettings):
     """Route cluster traffic through a third node while the direct link to a peer is down."""
 
     further: Annotated[
-        tuple[AdditionalClusterSettings, ...],
+        tuple[SecondaryClusterSettings, ...],
         SettingUnitAnnotation("cluster"),
         Field(
             max_length=bounds.MAX_CLUSTERS_PER_NODE - 1,

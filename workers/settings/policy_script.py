@@ -165,15 +165,15 @@ def read_script_source(path: Path) -> str | bytes:
 
 
 def run_script(
-    code: bytes, path: Path, preset: Mapping[str, object] | None = None
+    code: bytes, path: Path, initial_globals: Mapping[str, object] | None = None
 ) -> RoutingScript:
     """Run a compiled script and return its handlers. Raise ConfigError if it is invalid.
 
-    `preset` holds global variables that the script starts with.
+    `initial_globals` holds global variables that the script starts with.
     """
     module = ModuleType("sipherd_routing")
     namespace: dict[str, object] = vars(module)
-    namespace.update(preset or {}, __file__=str(path))
+    namespace.update(initial_globals or {}, __file__=str(path))
     sys.modules[module.__name__] = module  # dataclasses resolve annotations through sys.modules
     try:
         exec(module_code := marshal.loads(code), namespace)

@@ -114,6 +114,6 @@ def changed_settings(old: Config, new: Config) -> list[tuple[str, str]]:
             changes += [
                 (section, name) for name in names if old_section.get(name) != new_section.get(name)
             ]
-    old_files, new_files = old.stir.file_contents, new.stir.file_contents
+    old_files, new_files = old.stir.file_contents_by_setting, new.stir.file_contents_by_setting
     rewritten = [("stir", name) for name in new_files if old_files.get(name) != new_files[name]]
     return changes + [item for item in rewritten if item not in changes]

@@ -8,14 +8,14 @@ from collections.abc import Mapping
 
 from proxy.core.context import WorkerContext
 from proxy.core.emergency import EmergencyMatcher
-from proxy.core.ring_timeout_restart import RingTimeoutRestart
+from proxy.core.ring_timeout_restart import RingTimeoutRestartRule
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits.algorithms import rate_limit_algorithm_id
-from proxy.script_tables.table import ScriptTable, ScriptTableContext
+from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm.process_table import Counters
 from proxy.shm.rate_limit_table import RateLimitTable
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID
 from workers.settings.sections import Config
 
@@ -28,8 +28,8 @@ def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
     worker.invite_timeout_s = float(config.routing.answer_seconds)
     worker.forwards_503 = config.routing.forward_503
     restart = config.routing.ring_timeout_restart
-    worker.features[RingTimeoutRestart] = (
-        None if restart == "never" else RingTimeoutRestart(at_every_1xx=restart == "every_1xx")
+    worker.features[RingTimeoutRestartRule] = (
+        None if restart == "never" else RingTimeoutRestartRule(at_every_1xx=restart == "every_1xx")
     )
     worker.transaction_layer.capacity = config.limits.transactions
 
@@ -54,13 +54,13 @@ def build_rate_limiter(config: Config, pipes: RateLimitTable, counters: Counters
 
 
 def build_script_tables(
-    config: Config, files: Mapping[str, ScriptRecordStore], worker: WorkerContext
+    config: Config, files: Mapping[str, SharedKeyValueStore], worker: WorkerContext
 ) -> dict[str, ScriptTable]:
     """Return the policy's key-value tables by name, one for each `[tables.NAME]` section.
 
     `files` maps each table's name to the shared-memory store that holds its records.
     """
-    table_context = ScriptTableContext(
+    table_context = KeyValueTableContext(
         config.node.id, worker.record_version_clock, lambda: worker.wall_ms, worker.counters
     )
     return {

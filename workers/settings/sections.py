@@ -172,10 +172,10 @@ class Config(SettingsSection):
             kind.name for kind in REPLICATED_DATA_KINDS if kind.is_replicated_by_default(self)
         )
 
-    def is_data_kind_replicated(self, content: str) -> bool:
-        """Return True if any of this node's clusters replicates the kind of data named `content`,
+    def is_data_kind_replicated(self, data_kind: str) -> bool:
+        """Return True if any of this node's clusters replicates the kind of data named `data_kind`,
         such as "location".
         """
         return any(
-            content in self.replicated_data_kinds(cluster) for cluster in self.cluster.clusters
+            data_kind in self.replicated_data_kinds(cluster) for cluster in self.cluster.clusters
         )

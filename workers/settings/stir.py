@@ -77,7 +77,7 @@ class StirSettings(SettingsSection):
     addresses. This is meant for tests. With `host:port`, only that port is exempt."""
 
     @cached_property
-    def file_contents(self) -> dict[str, bytes]:
+    def file_contents_by_setting(self) -> dict[str, bytes]:
         """The contents of the configured files, by setting; raises OSError if one is unreadable.
 
         They are read once, when the configuration is validated, and are passed to the child
@@ -89,11 +89,11 @@ class StirSettings(SettingsSection):
         }
 
     @property
-    def trust_settings_id(self) -> str:
+    def trust_store_hash(self) -> str:
         """A hash of the trusted authorities, revocation lists and repositories, which changes
         whenever any of them does.
         """
-        contents = self.file_contents
+        contents = self.file_contents_by_setting
         trust_inputs = contents.get("authorities"), contents.get("revoked"), self.repositories
         return sha256(repr(trust_inputs).encode()).hexdigest()
 
@@ -132,7 +132,7 @@ def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[t
     from workers.settings import stir_files  # cryptography is optional, and slow to import
 
     try:
-        contents = settings.file_contents
+        contents = settings.file_contents_by_setting
     except OSError as error:
         name = next((n for n, path in paths.items() if str(path) == error.filename), min(paths))
         yield name, f"cannot be read: {error.strerror}"
@@ -154,7 +154,7 @@ def stir_warnings(settings: StirSettings, now: float) -> Iterator[str]:
     if settings.revoked is not None:
         from workers.settings.stir_files import load_crls
 
-        for crl in load_crls(settings.file_contents["revoked"]):
+        for crl in load_crls(settings.file_contents_by_setting["revoked"]):
             due_at = crl.next_update_utc
             if due_at is not None and due_at.timestamp() < now:
                 yield f"[stir] revoked has a list whose next update was due on {due_at:%Y-%m-%d}"

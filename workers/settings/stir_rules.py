@@ -40,7 +40,7 @@ def apply_stir_settings(
     feature = worker.features.get(StirShaken) or StirShaken()
     feature.signer = feature.verifier = None
     if settings.key is not None:
-        sign = es256.create_signer(load_signing_key(settings.file_contents["key"]))
+        sign = es256.create_signer(load_signing_key(settings.file_contents_by_setting["key"]))
         encoder = PassportEncoder(settings.certificate_url, sign)
         feature.signer = AuthenticationService(encoder, secret, settings.fresh_seconds)
     if settings.authorities is not None:
@@ -48,7 +48,7 @@ def apply_stir_settings(
             _start_certificate_download, worker, settings.timeout_seconds
         )
         certificates = SignerCertificateCache(
-            start_lookup, es256.create_signature_verifier, settings.trust_settings_id
+            start_lookup, es256.create_signature_verifier, settings.trust_store_hash
         )
         feature.verifier = VerificationService(certificates, settings.fresh_seconds)
     worker.features[StirShaken] = feature

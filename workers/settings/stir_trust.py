@@ -51,8 +51,8 @@ class TrustStore:
     """
 
     def __init__(self, settings: StirSettings) -> None:
-        contents = settings.file_contents
-        self.trust_settings_id = settings.trust_settings_id
+        contents = settings.file_contents_by_setting
+        self.trust_settings_id = settings.trust_store_hash
         self._authorities = verification.Store(load_certificates(contents["authorities"]))
         crls = load_crls(contents["revoked"]) if "revoked" in contents else []
         self._revoked_certificate_ids = {

@@ -4,7 +4,7 @@ Several nodes may write a CDR for the same call, and those tables have no column
 The extra table `sipherd_cdr_index` therefore records how to find the row of each recent call.
 
 It also records a precedence value for the CDR, which decides which of two CDRs for one call is kept
-(see proxy/dialog/cdr_supersession.py).
+(see proxy/dialog/duplicate_cdrs.py).
 
 If two nodes insert the same call at the same moment, one transaction violates the index's primary
 key and is retried.
@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 from sqlalchemy import Connection, Table, delete, insert, literal, select
 
-from proxy.dialog.cdr_supersession import CdrFields, call_key_of_cdr, cdr_precedence
+from proxy.dialog.duplicate_cdrs import CdrFields, call_key_of_cdr, rank_duplicate_cdr
 from proxy.storage import schema
 
 CDR_INDEX_RETENTION_S: Final = 7 * 86_400
@@ -44,7 +44,7 @@ def select_new_rows(
     best_by_call: dict[int, CdrRow] = {}
     for row in rows:
         call = _call_identity_hash(row.cdr)
-        if call not in best_by_call or cdr_precedence(row.cdr) > cdr_precedence(
+        if call not in best_by_call or rank_duplicate_cdr(row.cdr) > rank_duplicate_cdr(
             best_by_call[call].cdr
         ):
             best_by_call[call] = row
@@ -52,7 +52,7 @@ def select_new_rows(
     for stored in connection.execute(
         select(_cdr_index_table).where(_cdr_index_table.c.id.in_(best_by_call))
     ).all():
-        if cdr_precedence(best_by_call[stored.id].cdr) <= stored.cdr_rank:
+        if rank_duplicate_cdr(best_by_call[stored.id].cdr) <= stored.cdr_rank:
             del best_by_call[stored.id]
         else:
             table_name, values = orjson.loads(stored.row_key)
@@ -78,7 +78,7 @@ def _index_entry(call_hash: int, row: CdrRow) -> dict[str, Any]:
     key = {name: row.values[name] for name in _COLUMNS_IDENTIFYING_A_CDR if name in row.values}
     return {
         "id": call_hash,
-        "cdr_rank": cdr_precedence(row.cdr),
+        "cdr_rank": rank_duplicate_cdr(row.cdr),
         "row_key": orjson.dumps([row.table_name, key]).decode(),
         "ended_at": int(row.cdr["end"]),
     }

@@ -10,7 +10,7 @@ from io import BufferedIOBase
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from proxy.dialog.cdr_supersession import CdrFields, parse_cdr_line
+from proxy.dialog.duplicate_cdrs import CdrFields, parse_cdr_line
 from workers.system.rotated_files import list_recent_rotated_files
 
 CDRS_PER_SQL_TRANSACTION: Final = 500

@@ -17,7 +17,7 @@ import orjson
 from sqlalchemy import Column, Connection, Engine, MetaData, Table, delete, insert, inspect, select
 
 from proxy.constants import reason_phrase
-from proxy.dialog.cdr_supersession import CdrFields
+from proxy.dialog.duplicate_cdrs import CdrFields
 from proxy.storage import schema
 from workers.runtime.child import ChildProcessContext
 from workers.storage.cdr_index import CdrRow, select_new_rows

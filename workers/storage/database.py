@@ -477,7 +477,7 @@ def redact_url(url: URL) -> str:
     return url.difference_update_query(secret_options).render_as_string(hide_password=True)
 
 
-def count_statement(counters: Counters, started_at: float) -> None:
+def add_statement_to_statistics(counters: Counters, started_at: float) -> None:
     """Add a finished SQL statement to the statistics. This is for statements run directly on the
     driver, which SQLAlchemy's event hooks do not count.
     """

@@ -24,7 +24,7 @@ from workers.storage.dialog_mirror import DialogSqlMirror
 from workers.storage.kamailio_schema import has_kamailio_location_table
 from workers.storage.key_value_mirror import KeyValueServerGroup, LocationKeyValueMirror
 from workers.storage.location_mirror import LocationSqlMirror
-from workers.storage.mirror import record_version_for_time
+from workers.storage.mirror import unix_time_to_record_version
 from workers.storage.mirrored_table import MirroredTable
 from workers.storage.record_store import store_class_for_url
 from workers.storage.store_group import DatabaseFailoverGroup, MirroredDatabase
@@ -202,7 +202,7 @@ class DatabaseSet:
                 )
                 for change in table_changes:
                     if change.lock_stripe_index >= 0:
-                        mirrored_table.queue_records_of_lock_stripe(change.lock_stripe_index)
+                        mirrored_table.queue_lock_stripe_for_writing(change.lock_stripe_index)
 
     def queue_all_records_for_writing(self) -> None:
         """Recheck all in-memory records, and queue those that are outdated in a database for
@@ -212,9 +212,9 @@ class DatabaseSet:
         """
         for mirrored_table in self.mirrored_tables:
             if mirrored_table.is_in_sync:
-                mirrored_table.queue_all_records()
+                mirrored_table.queue_all_records_for_writing()
 
-    def rescan_recovered_databases_step(self) -> bool:
+    def continue_rescan_of_recovered_databases(self) -> bool:
         """Run one step of rereading databases that were down, to find how they differ from memory.
 
         Return True if more steps remain.
@@ -301,7 +301,7 @@ class DatabaseSet:
             ]
             if fully_written_times:
                 written_until = combine(fully_written_times) - MAX_CHANGE_QUEUEING_DELAY_S
-                versions[str(table_id)] = record_version_for_time(
+                versions[str(table_id)] = unix_time_to_record_version(
                     max(written_until, now - max_lifetime_s, 0)
                 )
         return versions

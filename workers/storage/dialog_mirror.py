@@ -10,14 +10,14 @@ from proxy.dialog.deadlines import confirm_dialog_without_ack, next_check_time
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_counter_increment, is_record_well_formed, read_dialog_id
+from proxy.dialog.record import is_record_well_formed, packed_early_and_active_count, read_dialog_id
 from proxy.dialog.rows import (
     STATES_STORED_IN_DATABASE,
     ascii_only_row,
     dialog_record_from_row,
     dialog_row,
+    read_last_version_written_by_sipherd,
     read_row_version,
-    read_version_before_external_edit,
 )
 from proxy.dialog.store import dialog_record_version
 from proxy.errors import CorruptRecord, ShmError
@@ -25,19 +25,19 @@ from proxy.registrar.row_differences import (
     COMMIT_OUTCOME_UNKNOWN_SENTINEL,
     NO_KNOWN_ROWS,
     RowChanges,
-    make_known_rows,
+    make_cached_row_versions,
 )
 from proxy.registrar.rows import LocationRow
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.profile_table import ProfileTable
-from proxy.shm.record_loss import no_records_lost_since_ms
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
+from proxy.shm.table_integrity import table_intact_since_ms
 from proxy.storage import statements
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch
-from workers.storage.mirror import SqlMirror, record_version_for_time
+from workers.storage.mirror import SqlMirror, unix_time_to_record_version
 from workers.tables.dialogs import add_dialog_to_profiles, make_dialog_timer_settings
 
 ROWS_PER_PAGE: Final = 1_000  # rows may be large
@@ -61,7 +61,7 @@ class DialogSqlMirror(SqlMirror):
         process_context: ChildProcessContext,
         database: Database,
         in_memory_dialog_table: DialogTable,
-        profiles: ProfileTable,
+        profiles: DialogProfileTable,
     ) -> None:
         super().__init__(process_context, database, DIALOGS_TABLE_ID, in_memory_dialog_table)
         settings = process_context.config.dialog
@@ -75,7 +75,7 @@ class DialogSqlMirror(SqlMirror):
         self.clock = HybridClock()
         # rewrite all active dialogs and delete all other rows
         self.needs_full_table_rewrite = False
-        self.startup_time_as_record_version = record_version_for_time(
+        self.startup_time_as_record_version = unix_time_to_record_version(
             int(process_context.tables.process_table.read_row(0).started_at)
         )
 
@@ -107,17 +107,17 @@ class DialogSqlMirror(SqlMirror):
             for row_id, row_version in versions.items()
             if row_id != identity or row_version > version
         }
-        return RowChanges([row], deleted, [], make_known_rows([(identity, version)]))
+        return RowChanges([row], deleted, [], make_cached_row_versions([(identity, version)]))
 
     def _drop_ended_dialog(self, key: bytes, version: int) -> None:
         """Drop a dialog from memory because its row was deleted while this node was stopped.
 
         The missing row shows that the call has ended.
         """
-        payload, commit_stamp = self.table.read_with_commit_stamp(key)
+        payload, cas_token = self.table.read_with_cas_token(key)
         if payload is not None and dialog_record_version(payload) == version:
             with suppress(ShmError):
-                self.table.commit(key, commit_stamp, None, 0, 0)
+                self.table.commit(key, cas_token, None, 0, 0)
 
     @staticmethod
     def _should_dialog_have_database_row(payload: bytes | None) -> bool:
@@ -155,7 +155,7 @@ class DialogSqlMirror(SqlMirror):
         for key, known_rows in (
             list(self.db_state_by_key.items()) if self.needs_full_table_rewrite else ()
         ):
-            if self._should_dialog_have_database_row(self.table.read_with_commit_stamp(key)[0]):
+            if self._should_dialog_have_database_row(self.table.read_with_cas_token(key)[0]):
                 self.db_state_by_key[key] = known_rows._replace(
                     static_fields_digest=COMMIT_OUTCOME_UNKNOWN_SENTINEL
                 )
@@ -177,7 +177,7 @@ class DialogSqlMirror(SqlMirror):
                     self._remember_row(record, row)
             except (CorruptRecord, ShmError) as error:
                 if self.needs_full_table_rewrite:
-                    self.db_state_by_key[b"\0%d" % int(row["dlg_id"])] = make_known_rows(
+                    self.db_state_by_key[b"\0%d" % int(row["dlg_id"])] = make_cached_row_versions(
                         _row_id_and_version(row)
                     )
                 else:
@@ -190,24 +190,24 @@ class DialogSqlMirror(SqlMirror):
         )
         # version 0.1.0 used its own row ids
         digest = 0 if record.db_id in rows else COMMIT_OUTCOME_UNKNOWN_SENTINEL
-        known_rows = make_known_rows(rows.items(), digest)
+        known_rows = make_cached_row_versions(rows.items(), digest)
         if known_rows != self.db_state_by_key.get(record.key):
             self.db_state_by_key[record.key] = known_rows
             self.keys_to_write[record.key] = None  # the in-memory record may be newer
 
     def _load_dialog(self, record: DialogRecord, row: LocationRow) -> bool:
         now = int(time.time())
-        if record.version > record_version_for_time(now + MAX_TIMESTAMP_AHEAD_OF_CLOCK_S):
+        if record.version > unix_time_to_record_version(now + MAX_TIMESTAMP_AHEAD_OF_CLOCK_S):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
         while record.state in STATES_STORED_IN_DATABASE:
-            payload, commit_stamp = self.table.read_with_commit_stamp(record.key)
+            payload, cas_token = self.table.read_with_cas_token(record.key)
             version_floor = 0
             if payload is not None and is_record_well_formed(payload):
                 version_floor = dialog_record_version(payload)
                 if version_floor >= (
                     record.version
                     or max(
-                        read_version_before_external_edit(row) + 1,
+                        read_last_version_written_by_sipherd(row) + 1,
                         self.startup_time_as_record_version,
                     )
                 ):
@@ -227,10 +227,10 @@ class DialogSqlMirror(SqlMirror):
             encoded = encode_dialog_record(record)
             if self.table.commit(
                 record.key,
-                commit_stamp,
+                cas_token,
                 encoded,
                 record.next_check_at,
-                dialog_counter_increment(encoded[STATE_OFFSET]),
+                packed_early_and_active_count(encoded[STATE_OFFSET]),
             ):
                 hash32 = self.table.hash_key(record.key)
                 add_dialog_to_profiles(
@@ -252,7 +252,7 @@ class DialogSqlMirror(SqlMirror):
         """
         return (
             record.node == self.node_id
-            and 0 < no_records_lost_since_ms(self.table) <= record.created_ms
+            and 0 < table_intact_since_ms(self.table) <= record.created_ms
         )
 
     def _take_ownership(self, record: DialogRecord, now: int, version_floor: int) -> None:

@@ -48,7 +48,7 @@ def compute_document_version(record: bytes) -> bytes:
 
     Records with equal contents get the same version on every node.
     """
-    BINDINGS_CODEC.compute_hashes_for_sync_check(record)
+    BINDINGS_CODEC.compute_anti_entropy_checksums(record)
     return b"%016x%016x" % (
         BINDINGS_CODEC.highest_replication_version(record),
         (BINDINGS_CODEC.live_data_fingerprint + 3 * BINDINGS_CODEC.tombstone_fingerprint)

@@ -29,12 +29,12 @@ def query_sqlite(
     connection: Connection,
     statement: str,
     parameters: Sequence[SqlParameters],
-    count_statement: StatementCounterCallback,
+    on_statement_done: StatementCounterCallback,
 ) -> ResultSets:
     """Run an SQL query on SQLite once for each set of parameter values, and yield each result.
 
-    A result is a pair of column names and rows. `count_statement` is called with the start time of
-    each query, for the statistics.
+    A result is a pair of column names and rows. `on_statement_done` is called with the start time
+    of each query, for the statistics.
     """
     driver: Any = connection.connection.dbapi_connection
     template, names = _sqlite_template(statement)
@@ -44,7 +44,7 @@ def query_sqlite(
             try:
                 cursor.execute(template, [values[name] for name in names])
             finally:
-                count_statement(started_at)
+                on_statement_done(started_at)
             yield [column[0] for column in cursor.description], cursor
 
 
@@ -52,13 +52,13 @@ def query_mysql(
     connection: Connection,
     statement: str,
     parameters: Sequence[SqlParameters],
-    count_statement: StatementCounterCallback,
+    on_statement_done: StatementCounterCallback,
 ) -> ResultSets:
     """Run a query for several sets of parameter values in one round trip; yield each result.
 
     There may be fewer results than sets, and the caller must then run the remaining sets again. The
     round trip has a size limit, and the server stops at the first query that fails.
-    `count_statement` is called with the start time of each query.
+    `on_statement_done` is called with the start time of each query.
     """
     driver: Any = connection.connection.dbapi_connection
     queries = _bind_values(driver, statement, parameters)
@@ -72,7 +72,7 @@ def query_mysql(
             # A LIMIT in the statement overrides `sql_select_limit`, so rows must not be buffered.
             result = driver.use_result()
         finally:
-            count_statement(started_at)
+            on_statement_done(started_at)
         try:
             yield [column[0] for column in result.describe()], _fetch_rows(result)
         except GeneratorExit:
@@ -132,7 +132,7 @@ def _sqlite_template(statement: str) -> tuple[str, list[str]]:
 
 
 @contextmanager
-def translating_driver_errors(connection: Connection) -> Iterator[None]:
+def convert_driver_errors_to_sqlalchemy(connection: Connection) -> Iterator[None]:
     """Convert database driver errors raised in the `with` block to SQLAlchemy exceptions, so that
     the same error handling applies.
     """

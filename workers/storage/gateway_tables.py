@@ -114,7 +114,7 @@ class GatewayTableLoader:
                         Arena.open_exclusive(str(gateway_snapshot_path(directory, generation)))
                     )
                 )
-                self._gateway_state_table.publish_db_gateway_list_version(generation)
+                self._gateway_state_table.publish_gateway_list_version(generation)
                 return
 
     def request_load(self, _query: StorageQuery) -> None:
@@ -249,7 +249,7 @@ class GatewayTableLoader:
         self._route_snapshots_kept_open.append(
             RouteTable.create_table_file(str(path), rules, len(metadata["times"]), encoded_metadata)
         )
-        self._gateway_state_table.publish_db_gateway_list_version(generation)
+        self._gateway_state_table.publish_gateway_list_version(generation)
         del self._route_snapshots_kept_open[:-MAX_SNAPSHOT_FILES]
         gateway_snapshot_path(directory, generation - MAX_SNAPSHOT_FILES).unlink(missing_ok=True)
 
@@ -383,7 +383,9 @@ def _read_gateway_tables(
         entry for sets_by_id in groups.values() for item in sets_by_id.values() for entry in item
     ]
     metadata["later"] = {
-        entry.name: entry.extension_fields for entry in loaded_entries if entry.extension_fields
+        entry.name: entry.non_empty_optional_fields
+        for entry in loaded_entries
+        if entry.non_empty_optional_fields
     }
     metadata |= {"times": reader.time_recurrences, "read_at": int(time.time())}
     return LoadedGatewayTables(reader, len(loaded_entries), rules, metadata)
@@ -417,7 +419,7 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
 
 def _address_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
     """Yield an error for each invalid `address` row."""
-    for row in map(kamailio_rows.convert_address, rows):
+    for row in map(kamailio_rows.convert_address_row_to_opensips, rows):
         try:
             parse_address_row(
                 [read_text_column(row, column).encode() for column in ADDRESS_COLUMNS]

@@ -34,7 +34,7 @@ def convert_subscriber(row: Row) -> Row:
     return {**row, "ha1": "", "ha1b": "", "ha1_sha256": row["ha1"]}
 
 
-def convert_address(row: Row) -> Row:
+def convert_address_row_to_opensips(row: Row) -> Row:
     """Convert a row of Kamailio's `address` table to OpenSIPS' columns.
 
     A row that is already in OpenSIPS' format is returned unchanged.

@@ -28,7 +28,7 @@ from workers.storage.documents import (
     has_newer_contact_change,
     read_document_version,
 )
-from workers.storage.mirror import record_version_for_time
+from workers.storage.mirror import unix_time_to_record_version
 from workers.storage.mirrored_table import MirroredTable
 from workers.storage.record_store import ConditionalDocumentWrite, KeyValueLocationStore
 from workers.storage.store_group import DatabaseFailoverGroup, MirroredDatabase
@@ -159,7 +159,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         changes, keys_to_read_first = [], []
         for key in keys:
-            record = self.table.read_with_commit_stamp(key)[0]
+            record = self.table.read_with_cas_token(key)[0]
             if record is None or binding_count(record) < 0:
                 self.db_state_by_key.pop(key, None)  # the document expires in the store by itself
                 continue
@@ -210,7 +210,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         now = int(time.time())
         if stored_record is not None and BINDINGS_CODEC.highest_replication_version(
             stored_record
-        ) >= record_version_for_time(now + MAX_TIMESTAMP_AHEAD_OF_CLOCK_S):
+        ) >= unix_time_to_record_version(now + MAX_TIMESTAMP_AHEAD_OF_CLOCK_S):
             self.report_bad_record(
                 "row not loaded",
                 key,
@@ -218,7 +218,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             )
             stored_record = None
         local_record = (
-            self.table.read_with_commit_stamp(key)[0]
+            self.table.read_with_cas_token(key)[0]
             if stored_record is None
             else self._merge_record_into_memory(key, stored_record, now)
         )
@@ -239,7 +239,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         cutoffs = self._binding_expiry_cutoffs(now)
         while True:
-            local_record, commit_stamp = self.table.read_with_commit_stamp(key)
+            local_record, cas_token = self.table.read_with_cas_token(key)
             if local_record is not None and binding_count(local_record) < 0:
                 local_record = None
             merged = (
@@ -258,12 +258,12 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 and compute_document_version(remaining) == compute_document_version(local_record)
             ):
                 return local_record
-            if commit_location_record(self.table, key, commit_stamp, remaining):
+            if commit_location_record(self.table, key, cas_token, remaining):
                 return remaining
 
     def _binding_expiry_cutoffs(self, now: int) -> BindingExpiryCutoffs:
         return BindingExpiryCutoffs(
-            self.node_id, now, 0, record_version_for_time(now - self.max_contact_lifetime_s)
+            self.node_id, now, 0, unix_time_to_record_version(now - self.max_contact_lifetime_s)
         )
 
     def poll_remote_changes(self) -> None:
@@ -315,16 +315,16 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         was_standby = self.is_standby
         self.discard_cached_database_state()
-        contacts_before = self.table.statistics_total % COUNT_INCREMENT_PER_UNREGISTERED_AOR
+        contacts_before = self.table.total_item_count % COUNT_INCREMENT_PER_UNREGISTERED_AOR
         self.start_rescan()
         while not was_standby and self.continue_rescan():
             self.process_context.heartbeat()
         self.is_in_sync = True
         return abs(
-            self.table.statistics_total % COUNT_INCREMENT_PER_UNREGISTERED_AOR - contacts_before
+            self.table.total_item_count % COUNT_INCREMENT_PER_UNREGISTERED_AOR - contacts_before
         )
 
-    def enter_standby(self) -> None:
+    def stop_writing_to_database(self) -> None:
         """Put this key-value store on standby because another one now receives the writes.
 
         The contacts are already in memory, so a later failover to this store need not wait for them
@@ -374,7 +374,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             self.queue_changed_keys(keys)
             yield True
 
-    def set_last_fully_written_at(self, unix_time: int) -> None:
+    def mark_changes_persisted_until(self, unix_time: int) -> None:
         """Do nothing, so that the in-memory location table keeps its markers of removed contacts.
 
         The base class records the time up to which all changes were written, which allows older

@@ -16,7 +16,7 @@ from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_bindings, commit_location_record
 from proxy.registrar.contact_id import legacy_contact_id
 from proxy.registrar.layout import TOMBSTONE_FLAG
-from proxy.registrar.opensips_fields import OpensipsOnlyFieldsCache
+from proxy.registrar.opensips_fields import OpensipsColumnCache
 from proxy.registrar.record import binding_count
 from proxy.registrar.replica_merge import BindingsCodec
 from proxy.registrar.row_differences import (
@@ -24,11 +24,11 @@ from proxy.registrar.row_differences import (
     NO_KNOWN_ROWS,
     RowChanges,
     compute_row_changes,
-    make_known_rows,
-    merge_loaded_bindings,
+    make_cached_row_versions,
+    merge_database_bindings,
     tombstone_removes_binding,
 )
-from proxy.registrar.row_refreshes import digest_without_refreshed_fields, plan_location_writes
+from proxy.registrar.row_refreshes import hash_static_binding_fields, plan_location_writes
 from proxy.registrar.rows import (
     COLUMN_WIDTHS,
     LocationRow,
@@ -41,7 +41,7 @@ from proxy.registrar.rows import (
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage import schema, statements
-from proxy.storage.rejected_writes import aor_change_hash
+from proxy.storage.rejected_writes import hash_aor_and_version
 from workers.runtime.child import ChildProcessContext
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
@@ -56,9 +56,9 @@ from workers.storage.mirror import (
     RowChangedExternally,
     SqlMirror,
     WriteBatch,
+    default_domain_for_location_rows,
     default_sip_domain,
-    implied_domain_of_location_rows,
-    record_version_for_time,
+    unix_time_to_record_version,
 )
 from workers.storage.row_writer import (
     DELETE_CHUNK_ROWS,
@@ -215,8 +215,8 @@ class LocationSqlMirror(SqlMirror):
         self.is_kamailio_table = False  # such a table is read once and never written
         # rows that did not fit into the in-memory table
         self.count_of_rows_not_fitting_in_memory = 0
-        self.preserved_opensips_column_values = OpensipsOnlyFieldsCache()
-        self.startup_time_as_record_version = record_version_for_time(
+        self.preserved_opensips_column_values = OpensipsColumnCache()
+        self.startup_time_as_record_version = unix_time_to_record_version(
             int(process_context.tables.process_table.read_row(0).started_at)
         )
 
@@ -224,7 +224,7 @@ class LocationSqlMirror(SqlMirror):
         """Apply `[storage] use_domain`: if it is off, `location` rows are stored without a domain
         and read as belonging to the default domain.
         """
-        self.omitted_domain = implied_domain_of_location_rows(self.process_context)
+        self.omitted_domain = default_domain_for_location_rows(self.process_context)
         self.reader = LocationRowReader(
             default_sip_domain(self.process_context),
             self.clock.to_unix_time,
@@ -278,7 +278,7 @@ class LocationSqlMirror(SqlMirror):
             return row_changes
         return row_changes._replace(
             database_rows_after_write=row_changes.database_rows_after_write._replace(
-                static_fields_digest=digest_without_refreshed_fields(payload)
+                static_fields_digest=hash_static_binding_fields(payload)
             )
         )
 
@@ -303,11 +303,11 @@ class LocationSqlMirror(SqlMirror):
                 or identity in rows
                 or binding.replication_version in rows.values()
             ]
-            payload, commit_stamp = self.table.read_with_commit_stamp(key)
+            payload, cas_token = self.table.read_with_cas_token(key)
             if len(bindings) == len(stored_bindings) or payload is None:
                 return bindings
             if stored_bindings == decode_bindings(payload) and commit_bindings(
-                self.table, key, commit_stamp, bindings
+                self.table, key, cas_token, bindings
             ):
                 return bindings
             stored_bindings = decode_bindings(payload)
@@ -386,9 +386,11 @@ class LocationSqlMirror(SqlMirror):
         super().on_write_rejected(key, batch, error)
         versions = [read_kv_store_version(row["kv_store"]) for row in batch.rows_to_upsert]
         versions += [tombstone.replication_version for _, tombstone in batch.tombstones]
-        self.hashes_of_rejected_writes.update(aor_change_hash(key, version) for version in versions)
+        self.hashes_of_rejected_writes.update(
+            hash_aor_and_version(key, version) for version in versions
+        )
 
-    def map_deleted_ids_to_new_rows(self, batch: WriteBatch) -> dict[int, LocationRow]:
+    def find_replacements_of_deleted_rows(self, batch: WriteBatch) -> dict[int, LocationRow]:
         """Return the new `location` row that replaces each row deleted by `batch`, by the deleted
         row's ID.
 
@@ -461,7 +463,7 @@ class LocationSqlMirror(SqlMirror):
             for row in rows:
                 key, binding = reader.read_binding(convert_location(row._mapping))
                 binding.replication_version, binding.origin_node = (
-                    record_version_for_time(min(binding.modified_at, now)),
+                    unix_time_to_record_version(min(binding.modified_at, now)),
                     self.node_id,
                 )
                 try:
@@ -528,7 +530,9 @@ class LocationSqlMirror(SqlMirror):
         """
         if self.is_kamailio_table:
             return
-        max_version = record_version_for_time(int(time.time()) + _MAX_TOMBSTONE_FUTURE_TIMESTAMP_S)
+        max_version = unix_time_to_record_version(
+            int(time.time()) + _MAX_TOMBSTONE_FUTURE_TIMESTAMP_S
+        )
         for key, record in self.tombstone_table.read_new_tombstones():
             if (
                 BINDINGS_CODEC.is_valid_body(record)
@@ -539,11 +543,11 @@ class LocationSqlMirror(SqlMirror):
 
     def _apply_tombstone(self, key: bytes, record: bytes) -> None:
         while True:
-            payload, commit_stamp = self.table.read_with_commit_stamp(key)
+            payload, cas_token = self.table.read_with_cas_token(key)
             if payload is None:
                 return
             merged = BINDINGS_CODEC.merge(payload, record)
-            if merged is payload or commit_location_record(self.table, key, commit_stamp, merged):
+            if merged is payload or commit_location_record(self.table, key, cas_token, merged):
                 return
 
     def load_rows(self, rows: list[LocationRow]) -> int:
@@ -579,8 +583,8 @@ class LocationSqlMirror(SqlMirror):
         OpenSIPS and sipherd never run at the same time, so the row was written while sipherd was
         stopped and is the newer one.
         """
-        version = record_version_for_time(binding.modified_at) or 1
-        payload = self.table.read_with_commit_stamp(key)[0]
+        version = unix_time_to_record_version(binding.modified_at) or 1
+        payload = self.table.read_with_cas_token(key)[0]
         stored = [] if payload is None or binding_count(payload) < 0 else decode_bindings(payload)
         for stored_binding in stored:
             if (
@@ -604,7 +608,7 @@ class LocationSqlMirror(SqlMirror):
         if all(rows.get(identity) == version for identity, version, _ in loaded_bindings):
             return False
         now = int(time.time())
-        max_version = record_version_for_time(now + self.max_future_timestamp_s)
+        max_version = unix_time_to_record_version(now + self.max_future_timestamp_s)
         bindings = [binding for _, _, binding in loaded_bindings]
         for binding in bindings:
             binding.replication_version = min(binding.replication_version, max_version)
@@ -617,7 +621,7 @@ class LocationSqlMirror(SqlMirror):
             self.report_bad_record("row not loaded", key, error)
             return False
         rows.update({identity: version for identity, version, _ in loaded_bindings})
-        self.db_state_by_key[key] = make_known_rows(
+        self.db_state_by_key[key] = make_cached_row_versions(
             rows.items(), removal_version=known_rows.newest_tombstone_version
         )
         self.keys_to_write[key] = None  # the in-memory record may be newer
@@ -625,14 +629,14 @@ class LocationSqlMirror(SqlMirror):
 
     def _merge_bindings(self, key: bytes, loaded_bindings: list[Binding], now: int) -> bool:
         while True:
-            payload, commit_stamp = self.table.read_with_commit_stamp(key)
+            payload, cas_token = self.table.read_with_cas_token(key)
             stored = (
                 [] if payload is None or binding_count(payload) < 0 else decode_bindings(payload)
             )
-            merged = merge_loaded_bindings(stored, loaded_bindings, now, self._is_same_contact)
+            merged = merge_database_bindings(stored, loaded_bindings, now, self._is_same_contact)
             if merged is None:
                 return False
-            if commit_bindings(self.table, key, commit_stamp, merged):
+            if commit_bindings(self.table, key, cas_token, merged):
                 return True
 
     def _is_same_contact(self, first: Binding, second: Binding) -> bool:

@@ -14,10 +14,10 @@ from sqlalchemy import Connection
 from proxy.limits import counters as counter_ids
 from proxy.registrar.binding import Binding
 from proxy.registrar.row_differences import (
-    KnownDatabaseRows,
+    CachedRowVersionsOfAor,
     RowChanges,
-    make_known_rows,
-    union_of_known_rows,
+    make_cached_row_versions,
+    merge_cached_row_versions,
 )
 from proxy.registrar.row_refreshes import RefreshUpdateParameters
 from proxy.registrar.rows import LocationRow
@@ -58,9 +58,9 @@ class WriteBatch:
         self.rows_to_delete: list[dict[str, Any]] = []
         self.tombstones: list[tuple[bytes, Binding]] = []  # tombstones to publish for other nodes
         # None: the record has no rows left
-        self.expected_rows_by_record_key: dict[bytes, KnownDatabaseRows | None] = {}
+        self.expected_rows_by_record_key: dict[bytes, CachedRowVersionsOfAor | None] = {}
 
-    def split_by_row(self, new_row_by_deleted_id: dict[int, LocationRow]) -> Iterator[WriteBatch]:
+    def split_by_row(self, replacement_rows: dict[int, LocationRow]) -> Iterator[WriteBatch]:
         """Split a rejected write batch into small batches, so one bad row cannot block the rest.
 
         The first batch holds the tombstones (markers of removed contacts) and the deletions of rows
@@ -71,13 +71,13 @@ class WriteBatch:
         record is written as whole rows.
 
         Args:
-            new_row_by_deleted_id: The new row that replaces each deleted row, by the deleted row's
+            replacement_rows: The new row that replaces each deleted row, by the deleted row's
                 ID.
         """
         rest = WriteBatch()
         rest.tombstones = self.tombstones
         rest.rows_to_delete = [
-            item for item in self.rows_to_delete if item["identity"] not in new_row_by_deleted_id
+            item for item in self.rows_to_delete if item["identity"] not in replacement_rows
         ]
         if rest.rows_to_delete or rest.tombstones:
             yield rest
@@ -87,7 +87,7 @@ class WriteBatch:
             batch.rows_to_delete = [
                 item
                 for item in self.rows_to_delete
-                if new_row_by_deleted_id.get(item["identity"]) is row
+                if replacement_rows.get(item["identity"]) is row
             ]
             yield batch
 
@@ -124,7 +124,7 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
                 if version >= start_version or _sorted_contains(seen, identity)
             ]
             if 2 * len(present_rows) < len(known_rows.row_ids_and_versions):
-                mirror.db_state_by_key[key] = make_known_rows(
+                mirror.db_state_by_key[key] = make_cached_row_versions(
                     present_rows, 0, known_rows.newest_tombstone_version
                 )
                 mirror.queue_changed_keys([key])
@@ -137,7 +137,7 @@ def _sorted_contains(numbers: array[int], number: int) -> bool:
     return index < len(numbers) and numbers[index] == number
 
 
-class SqlMirror(MirroredTable[KnownDatabaseRows]):
+class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
     """Base class that keeps one SQL table in sync with an in-memory table of this node.
 
     Subclasses compute the row changes for a record and load rows into memory.
@@ -190,7 +190,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """
         raise NotImplementedError
 
-    def map_deleted_ids_to_new_rows(self, batch: WriteBatch) -> dict[int, LocationRow]:
+    def find_replacements_of_deleted_rows(self, batch: WriteBatch) -> dict[int, LocationRow]:
         """Return, for each row that a write batch deletes, the new row that replaces it, keyed by
         the deleted row's ID.
         """
@@ -254,7 +254,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         batch = self.build_write_batch([key])
         batch.rows_to_upsert = [self.escape_row_to_ascii(row) for row in batch.rows_to_upsert]
         is_complete = True
-        for row_batch in batch.split_by_row(self.map_deleted_ids_to_new_rows(batch)):
+        for row_batch in batch.split_by_row(self.find_replacements_of_deleted_rows(batch)):
             try:
                 self._commit(row_batch)
             except SqlStatementRejected as error:
@@ -273,7 +273,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """Build the write batch that brings the database in line with these records."""
         batch = WriteBatch()
         for key in keys:
-            self.add_to_batch(batch, key, self.table.read_with_commit_stamp(key)[0])
+            self.add_to_batch(batch, key, self.table.read_with_cas_token(key)[0])
         return batch
 
     def add_to_batch(self, batch: WriteBatch, key: bytes, payload: bytes | None) -> None:
@@ -303,7 +303,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
             if not isinstance(error, RowChangedExternally):
                 self.counters.add(counter_ids.STORAGE_FAILURES)
             for key, known_rows in batch.expected_rows_by_record_key.items():
-                self.db_state_by_key[key] = union_of_known_rows(
+                self.db_state_by_key[key] = merge_cached_row_versions(
                     self.db_state_by_key.get(key), known_rows
                 )
             if isinstance(error, SqlSchemaMismatch):
@@ -354,7 +354,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         self.record_version_at_last_shutdown = consume_shutdown_marker(
             self.database, self.process_context.config.node.id, self.table
         )
-        self.queue_all_records()
+        self.queue_all_records_for_writing()
         self.is_in_sync = True
         return changed
 
@@ -381,7 +381,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
             raise self.on_bad_schema(SqlSchemaMismatch(str(error))) from None
 
 
-def record_version_for_time(seconds: int) -> int:
+def unix_time_to_record_version(seconds: int) -> int:
     """Return the record version (a timestamp) that a change made at this Unix time would have."""
     return seconds * 1_000 << _RECORD_VERSION_COUNTER_BITS
 
@@ -395,7 +395,7 @@ def default_sip_domain(process_context: ChildProcessContext) -> bytes:
     return next(iter(config.node.domains), f"[{host}]" if ":" in host else host).encode()
 
 
-def implied_domain_of_location_rows(process_context: ChildProcessContext) -> bytes:
+def default_domain_for_location_rows(process_context: ChildProcessContext) -> bytes:
     """Return the default SIP domain if `location` rows are stored without it (`[storage]
     use_domain` is off), otherwise b"".
     """

@@ -106,16 +106,16 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         self.keys_to_write = {
             key: None
             for key in self.keys_to_write
-            if key in self.db_state_by_key or table.read_with_commit_stamp(key)[0] is not None
+            if key in self.db_state_by_key or table.read_with_cas_token(key)[0] is not None
         }
 
-    def queue_records_of_lock_stripe(self, stripe: int) -> None:
+    def queue_lock_stripe_for_writing(self, stripe: int) -> None:
         """Queue all records of one stripe (a section of the hash table) for writing.
 
         This is used when any record of the stripe may have changed.
         """
         table = self.table
-        self.queue_changed_keys(key for key, _ in table.scan_stripe(stripe))
+        self.queue_changed_keys(key for key, _ in table.records_in_lock_stripe(stripe))
         self.queue_changed_keys(
             [
                 key
@@ -124,7 +124,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
             ]
         )
 
-    def queue_all_records(self) -> None:
+    def queue_all_records_for_writing(self) -> None:
         """Queue every in-memory record to be written to the database if its stored copy is
         outdated.
         """
@@ -154,13 +154,13 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         self.is_in_sync = False
         self.db_state_by_key, self.keys_to_write, self.database_rescan_iterator = {}, {}, iter(())
 
-    def enter_standby(self) -> None:
+    def stop_writing_to_database(self) -> None:
         """Stop writing the table to this database, because another database now receives the
         writes. Discard the pending writes and the cached state of this database's rows.
         """
         self.discard_cached_database_state()
 
-    def set_last_fully_written_at(self, unix_time: int) -> None:
+    def mark_changes_persisted_until(self, unix_time: int) -> None:
         """Record that the database has received all changes made to the in-memory table up to
         `unix_time`.
         """

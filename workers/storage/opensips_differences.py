@@ -31,7 +31,7 @@ _OPENSIPS_DEFAULT_DIALOG_HASH_SIZE: Final = 4_096
 _CompatibilityCheck = Callable[[Connection, Config], Iterator[str]]
 
 
-def find_opensips_differences(url: str, config: Config) -> list[str]:
+def list_incompatibilities_with_opensips(url: str, config: Config) -> list[str]:
     """Inspect an OpenSIPS database and return a message for each way in which sipherd, as
     configured, would behave differently from OpenSIPS.
     """

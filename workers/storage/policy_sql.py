@@ -19,9 +19,9 @@ from workers.storage.driver_statements import (
     ResultSets,
     SqlParameters,
     StatementCounterCallback,
+    convert_driver_errors_to_sqlalchemy,
     query_mysql,
     query_sqlite,
-    translating_driver_errors,
 )
 
 ResultT = TypeVar("ResultT")
@@ -90,7 +90,7 @@ class PolicySqlSession:
             self.database.set_query_limits(connection, timeout_s, MAX_SQL_ROWS + 1)
             remaining = parameters[len(results) :]
             result_sets = self._execute(connection, statement, remaining, is_typed)
-            with translating_driver_errors(connection), closing(result_sets):
+            with convert_driver_errors_to_sqlalchemy(connection), closing(result_sets):
                 for names, rows in result_sets:
                     encoded = encode_result_rows(names, rows, is_typed)
                     if encoded is None:  # advancing to the next result would buffer the rest

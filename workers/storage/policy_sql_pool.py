@@ -29,7 +29,7 @@ from workers.storage.database import (
     SqlStatementRejected,
     StatementTimeout,
     UnsupportedCharacters,
-    count_statement,
+    add_statement_to_statistics,
 )
 from workers.storage.policy_sql import PolicySqlSession, StatusAndRows
 from workers.storage.query_handlers import StorageQueryHandler
@@ -137,7 +137,7 @@ class PolicySqlPool:
         log = self.process_context.log
         urls = [item.url.render_as_string(hide_password=False) for item in self.databases]
         count = partial(
-            count_statement,
+            add_statement_to_statistics,
             self.process_context.tables.process_table.counters(
                 self.process_context.process_table_row
             ),
@@ -240,12 +240,12 @@ class PolicySqlPool:
             self._batching_state_by_statement[statement] = StatementBatchingState(now)
 
     def run_queries(
-        self, readers: list[PolicySqlSession], jobs: PolicySqlBatch, timeout_s: float
+        self, database_sessions: list[PolicySqlSession], jobs: PolicySqlBatch, timeout_s: float
     ) -> list[StatusAndRows]:
         """Run a batch of SQL queries on the first database that responds; return their results.
 
-        `readers` holds this thread's session for each database. Read-only servers are tried last,
-        because they may not have the policy's latest writes yet.
+        `database_sessions` holds this thread's session for each database. Read-only servers are
+        tried last, because they may not have the policy's latest writes yet.
         """
         statement, is_typed = (
             jobs[0].statement,
@@ -254,7 +254,7 @@ class PolicySqlPool:
         parameters = [job.parameters for job in jobs]
         results: list[StatusAndRows] = []
         deadline = time.monotonic() + timeout_s
-        pairs = zip(readers, self.databases, strict=True)
+        pairs = zip(database_sessions, self.databases, strict=True)
         for reader, database in sorted(pairs, key=lambda pair: pair[1].is_read_only):
             while database.breaker.is_enabled and len(results) < len(jobs):
                 try:

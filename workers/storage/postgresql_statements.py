@@ -87,11 +87,13 @@ class PostgresqlStatements:
         connection: Connection,
         statement: str,
         parameters: Sequence[dict[str, SqlParameterValue]],
-        is_typed: bool,
+        preserve_column_types: bool,
     ) -> ResultSets:
         """Run an SQL query once for each set of parameter values, and yield each result."""
         for values in parameters:
-            with closing(self._stream_rows(connection, statement, values, is_typed)) as rows:
+            with closing(
+                self._stream_rows(connection, statement, values, preserve_column_types)
+            ) as rows:
                 yield next(rows), rows
 
     def _stream_rows(

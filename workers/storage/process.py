@@ -21,14 +21,14 @@ from typing import Final
 import orjson
 
 from proxy.limits import counters as counter_ids
-from proxy.shm.change_reader import ChangeReader
-from proxy.shm.record_loss import mark_no_records_lost_since
+from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.table import SharedHashTable
 from proxy.shm.table_ids import (
     CHANGE_LOG_READER_ID_FOR_STORAGE,
     DIALOGS_TABLE_ID,
     LOCATION_TABLE_ID,
 )
+from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset
 from proxy.storage.modes import (
     DIALOG_MODE_DELAYED,
     DIALOG_MODE_SHUTDOWN,
@@ -44,7 +44,7 @@ from proxy.storage.queries import (
 from proxy.storage.rejected_writes import RejectedWriteLog
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
-from workers.runtime.impairments import STATUS_KEY_FOR_IMPAIRMENTS
+from workers.runtime.health_problems import STATUS_KEY_FOR_HEALTH_PROBLEMS
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.settings import replicated_data
 from workers.settings.sections import Config
@@ -114,7 +114,7 @@ class VirtualIpTakeoverWatcher:
             return
         self._next_poll_at = now + _VIRTUAL_IP_POLL_INTERVAL_S
         self._address_watcher.read_pending_messages()
-        if not self._address_watcher.table.has_all_addresses:
+        if not self._address_watcher.table.is_initial_netlink_dump_complete:
             return
         has_address = self._address_watcher.table.has_address
         hosts = {ip.host for ip in self._process_context.config.listen.udp}
@@ -167,8 +167,8 @@ class StorageProcess:
         if process_context.tables.dialogs is not None:
             self.memory_tables_by_id[DIALOGS_TABLE_ID] = process_context.tables.dialogs
         for table in self.memory_tables_by_id.values():
-            mark_no_records_lost_since(table, int(time.time()))
-        self.table_change_reader = ChangeReader(self.table_change_ring)
+            set_intact_since_timestamp_if_unset(table, int(time.time()))
+        self.table_change_reader = TableChangeLogReader(self.table_change_ring)
         self.database_set = DatabaseSet(process_context)
         self.database_set.loaded_tables.update(
             orjson.loads(self.shared_status_buffer.read() or b"{}").get("tables", ())
@@ -213,7 +213,7 @@ class StorageProcess:
             QueryKind.COMPARE_TABLE_WITH_DATABASE: self._handle_ul_sync_command,
             QueryKind.SYNC_DIALOGS: self._handle_dlg_db_sync_command,
             QueryKind.RESTORE_DIALOGS: self._handle_dlg_restore_db_command,
-            QueryKind.ENABLE_OR_DISABLE_DATABASE: self.handle_db_set_command,
+            QueryKind.ENABLE_OR_DISABLE_DATABASE: self.enable_or_disable_database,
             QueryKind.RELOAD_GATEWAYS: self.gateway_loader.request_load,
             QueryKind.PROVISIONING_SYNC_FROM_PEER: self.provisioning_replicator.on_peer_message,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
@@ -254,7 +254,7 @@ class StorageProcess:
         while True:
             is_busy = self.tick(time.monotonic())
             process_context.heartbeat()
-            process_context.waker_for_table_change_readers.wake()
+            process_context.waker_for_table_change_readers.wake_readers()
             if is_busy or not self._arm_wakeups_before_sleep():
                 ready = poll.poll(0)
             else:
@@ -347,7 +347,7 @@ class StorageProcess:
             self.publish_status()
         has_more = (
             self.subscriber_preloader.preload_next_batch(int(time.time()))
-            or self.database_set.rescan_recovered_databases_step()
+            or self.database_set.continue_rescan_of_recovered_databases()
         )
         has_more = self.cdr_writer.tick(now) or has_more
         return has_more or change_count == MAX_TABLE_CHANGES_PER_TICK
@@ -358,7 +358,7 @@ class StorageProcess:
         The changes are read from a log in shared memory. If that log has overflowed, all records
         are queued. Return the number of log entries read.
         """
-        changes = self.table_change_reader.read_changes(
+        changes = self.table_change_reader.encode_unread_changes(
             MAX_TABLE_CHANGES_PER_TICK, int(now * 1_000)
         )
         self.database_set.queue_changes(changes)
@@ -459,7 +459,7 @@ class StorageProcess:
                 self.handler_by_query_kind[query.kind](query)
         if users:
             self.query_handler.handle_subscriber_batch(users)
-            self.subscriber_preloader.count_lookups(len(users), time.monotonic())
+            self.subscriber_preloader.on_individual_lookups(len(users), time.monotonic())
         return 0 < policy_sql_count == len(messages)
 
     def _handle_ul_flush_command(self, _query: StorageQuery) -> None:
@@ -501,7 +501,7 @@ class StorageProcess:
         self.database_set.select_active_databases()
         self._handle_ul_flush_command(query)
 
-    def handle_db_set_command(self, query: StorageQuery) -> None:
+    def enable_or_disable_database(self, query: StorageQuery) -> None:
         """Handle the `db_set` command, which enables or disables the use of one database.
 
         The command can also make a database that is down be retried at once.
@@ -534,12 +534,12 @@ class StorageProcess:
                         self.database_set.tombstone_purge_cutoff_by_table(int(time.time()))
                     ),
                     "databases": self.database_set.status_per_database(),
-                    STATUS_KEY_FOR_IMPAIRMENTS: self._describe_impairments(),
+                    STATUS_KEY_FOR_HEALTH_PROBLEMS: self._describe_health_problems(),
                 }
             )
         )
 
-    def _describe_impairments(self) -> dict[str, str]:
+    def _describe_health_problems(self) -> dict[str, str]:
         """Return the current database faults for the health check, as a mapping from fault name to
         explanation.
         """

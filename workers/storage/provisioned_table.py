@@ -77,7 +77,7 @@ class TableScanResult(NamedTuple):
             )
 
 
-class ProvisionedTable:
+class ReplicatedSqlTable:
     """A database table of provisioned data, such as users or gateways, that nodes replicate.
 
     Its columns, and the key that groups rows into records, are found by inspecting the database.
@@ -124,13 +124,13 @@ class ProvisionedTable:
     def scan_for_changed_records(
         self,
         connection: Connection,
-        previous_pages: Mapping[int, ScannedRowRange],
+        previous_page_checksums: Mapping[int, ScannedRowRange],
         ids_to_recheck: set[int],
     ) -> tuple[dict[int, ScannedRowRange], TableScanResult]:
         """Read a provisioned table to find the records that may have changed since the last scan.
 
-        The table is read in ranges of rows, called pages. `previous_pages` holds the page checksums
-        from the previous scan.
+        The table is read in ranges of rows, called pages. `previous_page_checksums` holds the page
+        checksums from the previous scan.
 
         Return a pair: the new page checksums, and the records that may have changed. The records in
         `ids_to_recheck` are always included.
@@ -142,11 +142,11 @@ class ProvisionedTable:
             driver: Any = connection.connection.driver_connection
             decode, driver.text_factory = driver.text_factory, bytes
             try:
-                self._scan_pages_for_changes(connection, previous_pages, pages, result)
+                self._scan_pages_for_changes(connection, previous_page_checksums, pages, result)
             finally:
                 driver.text_factory = decode
         else:
-            self._scan_pages_for_changes(connection, previous_pages, pages, result)
+            self._scan_pages_for_changes(connection, previous_page_checksums, pages, result)
         return pages, result
 
     def _scan_pages_for_changes(
@@ -241,7 +241,7 @@ class ProvisionedTable:
                 rows_by_record_id[record_id].append(row)
         return rows_by_record_id
 
-    def checksum_of_record(self, rows: Sequence[ProvisionedRow]) -> int:
+    def checksum_of_rows(self, rows: Sequence[ProvisionedRow]) -> int:
         """Return one checksum over all database rows of a provisioned record, such as a user. Nodes
         compare these checksums to find differences. The result is 0 if there are no rows.
         """

@@ -20,9 +20,9 @@ from proxy.storage.queries import StorageQuery
 from proxy.storage.row_messages import (
     ALL_ROWS_HASH_ANNOUNCEMENT,
     ROW_SYNC_REQUEST,
-    RowSyncResponse,
-    decode_row_sync_message,
-    encode_all_rows_hash_announcement,
+    DatabaseSyncResponse,
+    decode_database_sync_message,
+    encode_checksum_announcement,
     encode_sync_request,
     encode_sync_response,
     table_names_hash,
@@ -196,7 +196,7 @@ class ProvisioningSyncThread:
         for node in self._peers_with_different_table_list:
             return f"node {node} has a different [cluster] provisioned"
         if all(
-            root == self._row_replication_state.record_index.root_hash
+            root == self._row_replication_state.record_index.overall_checksum
             for root in self._data_hash_by_peer.values()
         ):
             return ""
@@ -235,8 +235,9 @@ class ProvisioningSyncThread:
             self._post_to_main_loop(
                 (
                     BROADCAST_NODE_ID,
-                    encode_all_rows_hash_announcement(
-                        self._table_names_hash, self._row_replication_state.record_index.root_hash
+                    encode_checksum_announcement(
+                        self._table_names_hash,
+                        self._row_replication_state.record_index.overall_checksum,
                     ),
                 )
             )
@@ -246,7 +247,7 @@ class ProvisioningSyncThread:
 
     def _on_message(self, node: int, message: bytes) -> None:
         try:
-            kind, table_names_hash, content = decode_row_sync_message(message)
+            kind, table_names_hash, content = decode_database_sync_message(message)
         except ValueError as error:
             self._log.debug("invalid table replication message", node=node, reason=error)
             return
@@ -269,7 +270,7 @@ class ProvisioningSyncThread:
                     ),
                 )
             )
-        elif isinstance(content, RowSyncResponse):
+        elif isinstance(content, DatabaseSyncResponse):
             self._on_sync_response(node, content)
 
     def _sync_if_different(self, node: int) -> None:
@@ -280,7 +281,7 @@ class ProvisioningSyncThread:
         now = time.monotonic()
         root_hashes = (
             self._data_hash_by_peer[node],
-            self._row_replication_state.record_index.root_hash,
+            self._row_replication_state.record_index.overall_checksum,
         )
         if root_hashes[0] == root_hashes[1]:
             self._row_replication_state.clear_record_errors()
@@ -303,7 +304,7 @@ class ProvisioningSyncThread:
             (node, encode_sync_request(self._table_names_hash, first_bucket, checksums))
         )
 
-    def _on_sync_response(self, node: int, response: RowSyncResponse) -> None:
+    def _on_sync_response(self, node: int, response: DatabaseSyncResponse) -> None:
         self._sync_requested_at_by_peer.pop(node, None)
         if response.next_bucket_index:  # the peer prepares the next batch meanwhile
             self._send_sync_request(node, response.next_bucket_index)
@@ -316,7 +317,7 @@ class ProvisioningSyncThread:
         backoff_until = time.monotonic() + _BACKOFF_AFTER_EMPTY_SYNC_S
         self._sync_backoff_by_peer[node] = (
             self._data_hash_by_peer.get(node, 0),
-            self._row_replication_state.record_index.root_hash,
+            self._row_replication_state.record_index.overall_checksum,
             backoff_until,
         )
         if changes:

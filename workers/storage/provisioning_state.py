@@ -20,28 +20,28 @@ from proxy.storage import schema
 from proxy.storage.provisioned import (
     NODE_ID_BITS_IN_VERSION,
     SYNC_BUCKET_COUNT,
-    ProvisionedRecordIndex,
     ProvisionedRecordState,
-    bucket_id_range,
+    ProvisioningChecksumIndex,
     initial_record_version,
     is_mass_deletion,
     next_record_version,
     record_bucket_index,
     record_id_for_key,
+    record_id_range_of_bucket,
 )
 from proxy.storage.row_messages import (
     SYNC_RESPONSE_TARGET_BYTES,
+    DatabaseSyncResponse,
     ProvisionedRecord,
-    RowSyncResponse,
     encoded_record_size,
 )
-from proxy.storage.statements import upsert_provisioned_row_version
+from proxy.storage.statements import build_upsert_for_row_version
 from workers.runtime.logs import Log
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.provisioned_table import (
     ROWS_PER_PAGE,
     ProvisionedRow,
-    ProvisionedTable,
+    ReplicatedSqlTable,
     ScannedRowRange,
     TableScanResult,
 )
@@ -80,8 +80,8 @@ class ProvisioningSyncState:
         self.read_only_database = Database(url, log, is_read_only=True)
         self.writable_database = Database(url, log)
         self.node_id, self.log = node_id, log
-        self.record_index = ProvisionedRecordIndex(provisioned_tables_by_name)
-        self.provisioned_tables_by_name: dict[str, ProvisionedTable] = {}
+        self.record_index = ProvisioningChecksumIndex(provisioned_tables_by_name)
+        self.provisioned_tables_by_name: dict[str, ReplicatedSqlTable] = {}
         self._never_scanned_tables: set[str] = set()  # tables that have never been scanned
         self._mass_delete_time_by_table: dict[str, int] = {}
         # why a table (record ID 0) or a record is not replicated, by table name and record ID
@@ -151,7 +151,7 @@ class ProvisioningSyncState:
             }
             for table, key, state in states
         ]
-        connection.execute(upsert_provisioned_row_version(dialect_family(connection.dialect)), rows)
+        connection.execute(build_upsert_for_row_version(dialect_family(connection.dialect)), rows)
 
     # -- Local changes -----------------------------------------------------------------------------
 
@@ -327,7 +327,7 @@ class ProvisioningSyncState:
 
     def build_sync_response(
         self, first_bucket: int, peer_checksums: Sequence[int]
-    ) -> RowSyncResponse:
+    ) -> DatabaseSyncResponse:
         """Build the response to a peer's request to synchronize provisioned rows.
 
         Records are grouped into hash buckets, and `peer_checksums` holds the peer's checksum of
@@ -368,12 +368,12 @@ class ProvisioningSyncState:
 
     def _make_sync_response(
         self, records: list[ProvisionedRecord], next_bucket: int
-    ) -> RowSyncResponse:
+    ) -> DatabaseSyncResponse:
         columns = {
             item: self.provisioned_tables_by_name[item].columns
             for item in {r.table for r in records}
         }
-        return RowSyncResponse(columns, records, next_bucket)
+        return DatabaseSyncResponse(columns, records, next_bucket)
 
     def _read_records_in_hash_buckets(
         self, connection: Connection, buckets: Sequence[int]
@@ -385,7 +385,10 @@ class ProvisioningSyncState:
         of the tables are skipped.
         """
         in_buckets = or_(
-            *(_replication_state_columns.id.between(*bucket_id_range(bucket)) for bucket in buckets)
+            *(
+                _replication_state_columns.id.between(*record_id_range_of_bucket(bucket))
+                for bucket in buckets
+            )
         )
         query = select(
             _replication_state_columns.table_name, _replication_state_columns.row_key
@@ -402,7 +405,7 @@ class ProvisioningSyncState:
                 record_id = record_id_for_key(name, key)
                 state = self.record_index.record_states_by_table[name].get(record_id)
                 record_rows = rows.get(record_id, [])
-                if state is not None and state.local_database_checksum == table.checksum_of_record(
+                if state is not None and state.local_database_checksum == table.checksum_of_rows(
                     record_rows
                 ):
                     values = [list(row.values) for row in record_rows]
@@ -412,7 +415,9 @@ class ProvisioningSyncState:
                     records_by_bucket[record_bucket_index(record_id)].append(record)
         return records_by_bucket
 
-    def apply_sync_response(self, response: RowSyncResponse) -> dict[str, KeyColumnValuesPerRecord]:
+    def apply_sync_response(
+        self, response: DatabaseSyncResponse
+    ) -> dict[str, KeyColumnValuesPerRecord]:
         """Write the records that another node has sent, such as users, to the local database.
 
         Only records that are newer than the local ones are written. Return the keys of the changed
@@ -433,7 +438,7 @@ class ProvisioningSyncState:
         return self._pop_changed_keys()
 
     def _apply_records(
-        self, table: ProvisionedTable, columns: list[str], records: Sequence[ProvisionedRecord]
+        self, table: ReplicatedSqlTable, columns: list[str], records: Sequence[ProvisionedRecord]
     ) -> None:
         """Write provisioned records from another node to a local table, in one transaction.
 
@@ -466,7 +471,7 @@ class ProvisioningSyncState:
     def _write_records(
         self,
         connection: Connection,
-        table: ProvisionedTable,
+        table: ReplicatedSqlTable,
         columns: list[str],
         records: Sequence[ProvisionedRecord],
     ) -> list[tuple[str, list[str], ProvisionedRecordState]]:
@@ -479,7 +484,7 @@ class ProvisioningSyncState:
             rows = local_rows.get(record_id, [])
             state = self.record_index.record_states_by_table[table.name].get(record_id)
             # otherwise it was just changed locally
-            if table.checksum_of_record(rows) == (state.local_database_checksum if state else 0):
+            if table.checksum_of_rows(rows) == (state.local_database_checksum if state else 0):
                 pairs.append((rows, record.rows))
                 accepted.append(record)
         table.replace_records(connection, columns, pairs)
@@ -487,7 +492,7 @@ class ProvisioningSyncState:
         stored = table.fetch_records(connection, keys)
         new_states = []
         for record in accepted:
-            local_checksum = table.checksum_of_record(
+            local_checksum = table.checksum_of_rows(
                 stored.get(record_id_for_key(table.name, record.key), [])
             )
             new_states.append(
@@ -526,8 +531,8 @@ def _scan_table_for_changes(
     name: str,
     previous_pages: dict[int, ScannedRowRange],
     ids_to_recheck: set[int],
-) -> tuple[ProvisionedTable, tuple[dict[int, ScannedRowRange], TableScanResult]]:
-    table = ProvisionedTable(connection, name)
+) -> tuple[ReplicatedSqlTable, tuple[dict[int, ScannedRowRange], TableScanResult]]:
+    table = ReplicatedSqlTable(connection, name)
     return table, table.scan_for_changed_records(connection, previous_pages, ids_to_recheck)
 
 

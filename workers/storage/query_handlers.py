@@ -22,7 +22,7 @@ from proxy.storage.queries import (
     QueryStatus,
     StorageQuery,
     encode_column_value,
-    encode_result_part,
+    encode_query_result_chunk,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, RetryingInboxSender
@@ -31,7 +31,7 @@ from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected, Un
 from workers.storage.database_set import DatabaseSet
 from workers.storage.kamailio_rows import (
     SHA256_HEX_DIGITS,
-    convert_address,
+    convert_address_row_to_opensips,
     convert_dialplan,
     convert_subscriber,
 )
@@ -319,7 +319,7 @@ def encode_result_messages(query_id: int, status: int, rows: list[FieldValues]) 
     """
     for start in range(0, max(len(rows), 1), _ROWS_PER_RESULT_MESSAGE):
         chunk = rows[start : start + _ROWS_PER_RESULT_MESSAGE]
-        yield encode_result_part(
+        yield encode_query_result_chunk(
             QueryResultPart(query_id, status, start + _ROWS_PER_RESULT_MESSAGE < len(rows), chunk)
         )
 
@@ -334,7 +334,7 @@ def row_to_fields(row: Any) -> FieldValues:
     for marker_column, result_kind, convert in (
         ("ha1", SUBSCRIBER_COLUMNS, convert_subscriber),
         ("dpid", DIALPLAN_TABLE_COLUMNS, convert_dialplan),
-        ("grp", ADDRESS_COLUMNS, convert_address),
+        ("grp", ADDRESS_COLUMNS, convert_address_row_to_opensips),
         ("attrs", DOMAIN_COLUMNS, dict),
         ("last_modified", DOMAIN_COLUMNS, dict),  # Kamailio's `domain` has no `attrs`
     ):

@@ -148,7 +148,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
                 result = operation(*values)
                 self._count_query(time.monotonic() - started_at)
             except self.unavailable_exceptions as error:
-                self.last_error = store_error_text(error)
+                self.last_error = format_store_error(error)
                 if was_connected and time.monotonic() < started_at + CONNECT_TIMEOUT_S:
                     self.drop_connection()
                     continue
@@ -193,6 +193,6 @@ def store_class_for_url(url: str) -> type[KeyValueLocationStore] | None:
     return kind
 
 
-def store_error_text(error: Exception) -> str:
+def format_store_error(error: Exception) -> str:
     """Return a store's error message as a single line for the log."""
     return (str(error) or type(error).__name__).replace("\n", " ").rstrip(".")[:300]

@@ -24,7 +24,7 @@ from workers.storage.record_store import (
     ChangeFeedBatch,
     ConditionalDocumentWrite,
     KeyValueLocationStore,
-    store_error_text,
+    format_store_error,
 )
 
 LOCATION_KEY_PREFIX: Final = b"sipherd:location:"
@@ -88,7 +88,7 @@ class Store(KeyValueLocationStore):
             with open_redis_client(self.url) as client:
                 _master_run_id(client)
         except self.unavailable_exceptions as error:
-            return store_error_text(error)
+            return format_store_error(error)
         return ""
 
     def compare_and_set(self, changes: Sequence[ConditionalDocumentWrite]) -> dict[bytes, bytes]:

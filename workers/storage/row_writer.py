@@ -42,7 +42,9 @@ class BulkContactRefresher:
 
     def __init__(self, dialect: Dialect) -> None:
         kind = dialect_family(dialect)
-        self._sql, names = _compile_positional(statements.update_refreshed_contact(kind), dialect)
+        self._sql, names = _compile_positional(
+            statements.build_update_for_contact_refresh(kind), dialect
+        )
         self._sql_parameter_getter = itemgetter(*map(SQL_PARAMETER_NAMES_FOR_REFRESH.index, names))
         self._expected_rowcount_per_update = 2 if kind == "mysql" else 1
 

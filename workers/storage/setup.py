@@ -33,8 +33,8 @@ from workers.storage import kamailio_schema
 from workers.storage.database import is_read_only_server, make_engine, redact_url
 from workers.storage.database_errors import database_error_text
 from workers.storage.kamailio_schema import KamailioSchemaDetector
-from workers.storage.provisioned_table import ProvisionedTable
-from workers.storage.record_store import store_class_for_url, store_error_text
+from workers.storage.provisioned_table import ReplicatedSqlTable
+from workers.storage.record_store import format_store_error, store_class_for_url
 from workers.storage.row_writer import dialect_family
 
 _MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
@@ -180,7 +180,7 @@ def check_database(url: str) -> list[str]:
         try:
             return kind.find_unsafe_server_settings(url)
         except kind.unavailable_exceptions as error:
-            message = store_error_text(error)
+            message = format_store_error(error)
             raise SipherdError(f"{redact_url(make_url(url))}: {message}.") from None
     return run_in_db_transaction(url, _schema_problems)
 
@@ -439,7 +439,7 @@ def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
 def _iter_record_checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
     existing_tables = set(inspect(connection).get_table_names())
     for name in (item for item in names if item in existing_tables):
-        table = ProvisionedTable(connection, name)
+        table = ReplicatedSqlTable(connection, name)
         checksums: dict[str, int] = {}
         for row in table.iter_rows(connection):
             key = orjson.dumps(table.record_key_of_row(row.values)).decode()
@@ -449,7 +449,7 @@ def _iter_record_checksum_lines(connection: Connection, names: Sequence[str]) ->
         yield from (f"{name} {key} {checksum:016x}" for key, checksum in sorted(checksums.items()))
 
 
-def parse_record_listing(lines: Iterable[str]) -> RecordChecksums:
+def parse_db_rows_command_output(lines: Iterable[str]) -> RecordChecksums:
     """Parse the output of `sipherd db rows` into checksums by table and key."""
     checksums = {}
     for line in filter(None, map(str.strip, lines)):

@@ -18,8 +18,8 @@ from typing import Final
 from sqlalchemy import delete, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from proxy.shm.record_loss import last_shutdown_token_and_time, record_clean_shutdown
 from proxy.shm.table import SharedHashTable
+from proxy.shm.table_integrity import read_clean_shutdown_marker, write_clean_shutdown_marker
 from proxy.storage import schema
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
@@ -56,7 +56,7 @@ def write_shutdown_marker(
     except SQLAlchemyError:
         return  # without a marker, the next start rewrites missing rows
     for table in tables:
-        record_clean_shutdown(table, marker, int(time.time()) + 1)
+        write_clean_shutdown_marker(table, marker, int(time.time()) + 1)
 
 
 def consume_shutdown_marker(database: Database, node: int, table: SharedHashTable) -> int:
@@ -68,8 +68,8 @@ def consume_shutdown_marker(database: Database, node: int, table: SharedHashTabl
 
     The marker is then cleared in `table`, so it is valid for one start only.
     """
-    marker, shutdown_at = last_shutdown_token_and_time(table)
-    record_clean_shutdown(table, 0, 0)
+    marker, shutdown_at = read_clean_shutdown_marker(table)
+    write_clean_shutdown_marker(table, 0, 0)
     if not marker:
         return 0
     try:

@@ -19,8 +19,12 @@ from proxy.limits.counters import ROWS_REJECTED_BY_DATABASE
 from proxy.registrar.binding import Binding, LocationErrorCounts, decode_bindings, encode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.history_events import RegistrationEventLogger, expiry_event
-from proxy.registrar.opensips_fields import OpensipsOnlyFieldsCache
-from proxy.registrar.row_differences import KnownDatabaseRows, compute_row_changes, make_known_rows
+from proxy.registrar.opensips_fields import OpensipsColumnCache
+from proxy.registrar.row_differences import (
+    CachedRowVersionsOfAor,
+    compute_row_changes,
+    make_cached_row_versions,
+)
 from proxy.registrar.rows import COLUMN_WIDTHS, LocationRowReader, ascii_only_row, split_aor
 from proxy.registrar.save import RegisterResult, Registrar
 from proxy.shm.location_table import LocationTable
@@ -38,14 +42,14 @@ from workers.storage.database import SqlSchemaMismatch, SqlStatementRejected, Un
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
 from workers.storage.mirror import (
+    default_domain_for_location_rows,
     default_sip_domain,
-    implied_domain_of_location_rows,
-    record_version_for_time,
+    unix_time_to_record_version,
 )
 from workers.storage.query_handlers import StorageQueryHandler
 from workers.storage.row_writer import BulkRowUpserter, dialect_family
 from workers.system.clocks import wall_ms
-from workers.tables.location import create_private_location_table
+from workers.tables.location import create_process_local_location_table
 from workers.tables.users import DOMAIN_CACHED_TABLE_ID
 
 _CONTACT_EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
@@ -67,7 +71,7 @@ class SqlOnlyRegistrar:
             process_context.process_table_row
         )
         self.matches_contacts_by_call_id = process_context.config.registrar.match_call_id
-        self.location_table_for_current_aor: LocationTable = create_private_location_table(
+        self.location_table_for_current_aor: LocationTable = create_process_local_location_table(
             process_context.config, f"storage-{process_context.process_table_row}"
         )
         self.apply_settings()
@@ -76,14 +80,14 @@ class SqlOnlyRegistrar:
         self.row_upserter_by_sql_dialect: dict[str, BulkRowUpserter] = {}
         self.time_converter_by_sql_dialect: dict[str, DatabaseClock] = {}
         # for the rows that were read last
-        self.preserved_opensips_column_values = OpensipsOnlyFieldsCache()
+        self.preserved_opensips_column_values = OpensipsColumnCache()
         self.next_expiry_sweep_at = 0.0
 
     def apply_settings(self) -> None:
         """Rebuild the registrar from the current configuration, at startup and after a reload."""
         self.domain, self.omitted_domain = (
             default_sip_domain(self.process_context),
-            implied_domain_of_location_rows(self.process_context),
+            default_domain_for_location_rows(self.process_context),
         )
         rules = build_registrar_rules(self.process_context)
         event_logger = RegistrationEventLogger(self.process_context.log).log_change
@@ -132,7 +136,7 @@ class SqlOnlyRegistrar:
         access_tables = self.process_context.tables.access_control_tables
         if (
             access_tables is None
-            or access_tables.domain_and_address_rows.generation(DOMAIN_CACHED_TABLE_ID)
+            or access_tables.domain_and_address_rows.table_version(DOMAIN_CACHED_TABLE_ID)
             == self.domains_generation
         ):
             return
@@ -169,7 +173,7 @@ class SqlOnlyRegistrar:
         self._store_in_table_for_current_aor(aor, stored)
         now_ms = wall_ms()
         result = self.registrar.save(message, address_from_sockaddr(source), listener, now_ms)
-        payload, _ = self.location_table_for_current_aor.read_with_commit_stamp(aor)
+        payload, _ = self.location_table_for_current_aor.read_with_cas_token(aor)
         self._store_in_table_for_current_aor(aor, [])
         if result.is_record_changed:
             bindings = decode_bindings(payload) if payload is not None else []
@@ -178,7 +182,7 @@ class SqlOnlyRegistrar:
 
     def _read_bindings(
         self, connection: Connection, aor: bytes, lock_rows: bool
-    ) -> tuple[list[Binding], KnownDatabaseRows]:
+    ) -> tuple[list[Binding], CachedRowVersionsOfAor]:
         user, _ = split_aor(aor)
         username = user.decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
         query = self.contacts_query_with_row_lock if lock_rows else self.contacts_query
@@ -186,24 +190,24 @@ class SqlOnlyRegistrar:
             self.domain, self._get_time_converter(connection).to_unix_time, not self.omitted_domain
         )
         bindings, versions = [], {}
-        self.preserved_opensips_column_values = OpensipsOnlyFieldsCache()
+        self.preserved_opensips_column_values = OpensipsColumnCache()
         for result_row in connection.execute(query, {"username": username}).all():
             row = dict(result_row._mapping)
             key, binding = reader.read_binding(row)
             if key == aor:
                 binding.replication_version = (
-                    binding.replication_version or record_version_for_time(binding.modified_at)
+                    binding.replication_version or unix_time_to_record_version(binding.modified_at)
                 )
                 bindings.append(binding)
                 versions[int(row["contact_id"])] = binding.replication_version
                 self.preserved_opensips_column_values.store_row(aor, row)
-        return bindings, make_known_rows(versions.items())
+        return bindings, make_cached_row_versions(versions.items())
 
     def _store_in_table_for_current_aor(self, aor: bytes, bindings: list[Binding]) -> None:
         commit_bindings(
             self.location_table_for_current_aor,
             aor,
-            self.location_table_for_current_aor.read_with_commit_stamp(aor)[1],
+            self.location_table_for_current_aor.read_with_cas_token(aor)[1],
             bindings,
         )
 
@@ -211,7 +215,7 @@ class SqlOnlyRegistrar:
         self,
         connection: Connection,
         aor: bytes,
-        stored_rows: KnownDatabaseRows,
+        stored_rows: CachedRowVersionsOfAor,
         bindings: list[Binding],
         ascii_only: bool,
     ) -> None:

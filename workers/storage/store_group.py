@@ -108,7 +108,7 @@ class DatabaseFailoverGroup:
         for store in self.mirrored_databases:
             if store not in active and active and self.failover_policy != "parallel":
                 for mirror in store.mirrors:
-                    mirror.enter_standby()
+                    mirror.stop_writing_to_database()
         self.active_databases = active
         if not active:
             self._load_from_read_only_database()
@@ -193,7 +193,7 @@ class DatabaseFailoverGroup:
                     continue
                 try:
                     mirror.flush()
-                    mirror.set_last_fully_written_at(queued_until)
+                    mirror.mark_changes_persisted_until(queued_until)
                 except DatabaseUnavailable:
                     is_written = is_written and not store.is_write_failure_fatal(mirror)
         if is_written:

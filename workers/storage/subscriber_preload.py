@@ -55,7 +55,7 @@ class SubscriberPreloader:
         self.next_preload_at = 0.0
         self.last_row_id = -1  # id of the last row read; -1 if no preload is running
 
-    def count_lookups(self, user_count: int, now: float) -> None:
+    def on_individual_lookups(self, user_count: int, now: float) -> None:
         """Record that `user_count` subscribers were looked up individually in the database. After
         many such lookups in a short time, start loading all subscribers into the cache.
         """
@@ -90,7 +90,7 @@ class SubscriberPreloader:
         except (DatabaseUnavailable, SqlStatementRejected):
             return
 
-    def preload_next_batch(self, wall: int) -> bool:
+    def preload_next_batch(self, wall_time: int) -> bool:
         """Load the next batch of subscribers into the credential cache if a preload is running.
 
         Return True if more rows may follow.
@@ -102,11 +102,11 @@ class SubscriberPreloader:
         except (DatabaseUnavailable, SqlStatementRejected):
             rows = []
         for row in rows:
-            self._cache_subscriber(row, wall)
+            self._cache_subscriber(row, wall_time)
         self.last_row_id = rows[-1].id if len(rows) == ROWS_PER_PAGE else -1
         return self.last_row_id >= 0
 
-    def _cache_subscriber(self, row: Any, wall: int) -> None:
+    def _cache_subscriber(self, row: Any, wall_time: int) -> None:
         """Put one subscriber row into the cache, unless a fresh entry is already there."""
         fields = row_to_fields(row)
         name, domain = fields[0] or b"", normalize_domain(fields[1] or b"")
@@ -117,7 +117,9 @@ class SubscriberPreloader:
             calculate_ha1=self.process_context.config.auth.calculate_ha1,
         )
         cached = self.cache.get_result(query.cache_key)
-        if not self.cache.is_fresh(cached, wall) or self.cache.needs_refresh(cached, wall):
+        if not self.cache.is_fresh(cached, wall_time) or self.cache.needs_refresh(
+            cached, wall_time
+        ):
             self.cache.store_result(
-                query.cache_key, RESULT_FOUND, query.encode_result_rows([fields]) or b"", wall
+                query.cache_key, RESULT_FOUND, query.encode_result_rows([fields]) or b"", wall_time
             )

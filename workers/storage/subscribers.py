@@ -44,7 +44,7 @@ ROWS_PER_STATEMENT: Final = 2_000  # per statement
 _subscriber_columns = schema.subscriber_table.c
 
 
-class SubscriberWrite(NamedTuple):
+class SubscriberUpdate(NamedTuple):
     """A user to write to the `subscriber` table: name, domain, and the credentials (password or HA1
     hashes) by column name.
 
@@ -67,7 +67,7 @@ class SubscriberWriteResult(enum.Enum):
     UNCHANGED = "unchanged"
 
 
-class UserRejected(SipherdError):
+class InvalidSubscriberError(SipherdError):
     """Raised when a user cannot be stored in the `subscriber` table.
 
     `position_in_batch` is the user's position in the list being written, and `field` names the
@@ -117,7 +117,7 @@ def add_user(
 
     With `store_plaintext`, the plaintext password is stored too.
     """
-    user = build_password_write(name, domain, realm, password, store_plaintext)
+    user = build_password_update(name, domain, realm, password, store_plaintext)
 
     def operation(connection: Connection) -> list[str]:
         if write_users(connection, [user], store_plaintext) == [SubscriberWriteResult.ADDED]:
@@ -138,10 +138,10 @@ def remove_user(url: str, name: str, domain: str) -> bool:
     return len(run_in_db_transaction(url, operation)) > 0
 
 
-def build_password_write(
+def build_password_update(
     name: str, domain: str, realm: str, password: str, store_plaintext: bool
-) -> SubscriberWrite:
-    """Build the `SubscriberWrite` that sets a user's password, with its HA1 hashes.
+) -> SubscriberUpdate:
+    """Build the `SubscriberUpdate` that sets a user's password, with its HA1 hashes.
 
     Raise SipherdError if the password is empty or too long.
     """
@@ -151,7 +151,7 @@ def build_password_write(
     credentials = _credential_columns(name, domain, realm, secret)
     if store_plaintext:
         credentials["password"] = password
-    return SubscriberWrite(name, domain, credentials)
+    return SubscriberUpdate(name, domain, credentials)
 
 
 def find_user(connection: Connection, name: str, domain: str) -> RowMapping | None:
@@ -190,7 +190,7 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[st
 
 def write_users(
     connection: Connection,
-    users: Sequence[SubscriberWrite],
+    users: Sequence[SubscriberUpdate],
     needs_plaintext: bool,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> list[SubscriberWriteResult]:
@@ -200,14 +200,15 @@ def write_users(
     calculate_ha1`: if it is True, a user with hashes but no plaintext password is rejected.
     `on_progress` is called with the number of users done so far and the total number.
 
-    If UserRejected is raised, the caller must roll the transaction back.
+    If InvalidSubscriberError is raised, the caller must roll the transaction back.
     """
     planner = _SubscriberBatchWriter(connection, users, needs_plaintext)
     outcomes: list[SubscriberWriteResult] = []
     # Work in chunks, because the database ends a transaction that is idle for some seconds.
     for chunk in split_into_write_chunks(users, ROWS_PER_STATEMENT):
         outcomes += [
-            planner.plan_user_write(index, user) for index, user in enumerate(chunk, len(outcomes))
+            planner.queue_insert_or_update(index, user)
+            for index, user in enumerate(chunk, len(outcomes))
         ]
         planner.flush()
         if on_progress is not None:
@@ -219,7 +220,7 @@ class _SubscriberBatchWriter:
     """Compares users with their stored rows, and collects the rows to insert and to update."""
 
     def __init__(
-        self, connection: Connection, users: Sequence[SubscriberWrite], needs_plaintext: bool
+        self, connection: Connection, users: Sequence[SubscriberUpdate], needs_plaintext: bool
     ) -> None:
         self._connection, self._needs_plaintext_passwords = connection, needs_plaintext
         types = {
@@ -254,7 +255,7 @@ class _SubscriberBatchWriter:
         self.rows_to_insert: list[dict[str, Any]] = []
         self.rows_to_update: list[dict[str, Any]] = []
 
-    def plan_user_write(self, index: int, user: SubscriberWrite) -> SubscriberWriteResult:
+    def queue_insert_or_update(self, index: int, user: SubscriberUpdate) -> SubscriberWriteResult:
         """Decide whether a user must be inserted, updated or left alone, and return that outcome.
 
         The rows to write are only collected here; `flush` writes them.
@@ -266,7 +267,7 @@ class _SubscriberBatchWriter:
             if name in self._blank_value_by_credential_column
         }
         if user.credentials and not given:
-            raise UserRejected(index, "ha1", "the table has no column for these hashes")
+            raise InvalidSubscriberError(index, "ha1", "the table has no column for these hashes")
         if rows and all(row[name] == value for row in rows for name, value in given.items()):
             return SubscriberWriteResult.UNCHANGED
         self._check_credentials(index, given)
@@ -320,17 +321,22 @@ class _SubscriberBatchWriter:
     def _check_credentials(self, index: int, credentials: dict[str, str]) -> None:
         password, width = credentials.get("password", ""), self._password_column_width
         if not credentials:
-            raise UserRejected(index, "password", "a new user needs a password or ha1")
+            raise InvalidSubscriberError(index, "password", "a new user needs a password or ha1")
         if self._needs_plaintext_passwords and not password and any(credentials.values()):
-            raise UserRejected(index, "password", "[auth] calculate_ha1 needs the password itself")
+            raise InvalidSubscriberError(
+                index, "password", "[auth] calculate_ha1 needs the password itself"
+            )
         if width and len(password) > width:
             reason = f"the column password holds at most {width} characters"
-            raise UserRejected(index, "password", reason)
+            raise InvalidSubscriberError(index, "password", reason)
         if password.endswith(" ") and dialect_family(self._connection.dialect) == "mysql":
-            raise UserRejected(index, "password", "the column password drops trailing spaces")
+            raise InvalidSubscriberError(
+                index, "password", "the column password drops trailing spaces"
+            )
 
-    def _reject_conflicting_username(self, index: int, user: SubscriberWrite) -> None:
-        """Raise UserRejected if the database treats a new username as equal to an existing name.
+    def _reject_conflicting_username(self, index: int, user: SubscriberUpdate) -> None:
+        """Raise InvalidSubscriberError if the database treats a new username as equal to an
+        existing name.
 
         This happens with case-insensitive columns, for example. `index` is the user's position in
         the list being written, and is reported in the exception.
@@ -348,7 +354,7 @@ class _SubscriberBatchWriter:
             reason = (
                 f"the database cannot distinguish {name}@{domain} from {conflicting_name}@{domain}"
             )
-            raise UserRejected(index, "id", reason)
+            raise InvalidSubscriberError(index, "id", reason)
 
 
 def _column_text(value: Any) -> str:

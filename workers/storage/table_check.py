@@ -6,7 +6,7 @@ from typing import Final
 
 from sqlalchemy import Table, false, literal_column, select
 
-from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, read_health_value
+from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, read_health_indicator
 from proxy.storage import schema
 from proxy.storage.modes import SQL_ONLY
 from proxy.storage.queries import QueryKind
@@ -75,7 +75,7 @@ class RequiredSqlTableChecker:
 
     def _required_tables(self) -> list[Table]:
         tables = []
-        if read_health_value(
+        if read_health_indicator(
             self._process_context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY
         ):
             tables.append(schema.subscriber_table)

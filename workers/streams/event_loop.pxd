@@ -1,14 +1,14 @@
 cimport cython
 
-from proxy.shm.inbox cimport Inbox
+from proxy.shm.inbox cimport InterProcessQueue
 from proxy.streams.header_scan cimport (
     HeaderScanner,
     scan_headers,
     is_response,
-    scan_branch_and_method,
+    scan_transaction_key,
     ensure_content_length,
 )
-from proxy.streams.retransmission cimport RetransmitterToWorkers
+from proxy.streams.retransmission cimport StreamRequestRetryQueue
 from workers.streams.connection cimport StreamConnection
 from workers.streams.open_connections cimport OpenConnections
 from workers.streams.socket_calls cimport (
@@ -31,7 +31,7 @@ cdef bytes KEEPALIVE_PING, CRLF_KEEPALIVE_PONG
 
 @cython.final
 cdef class ConnectionEventLoop(OpenConnections):
-    cdef readonly Inbox inbox
+    cdef readonly InterProcessQueue inbox
     cdef readonly int wake_fd
     cdef readonly dict listeners
     cdef public object connection_handshaker
@@ -52,7 +52,7 @@ cdef class ConnectionEventLoop(OpenConnections):
     cpdef _reassemble_and_dispatch(self, StreamConnection connection, bytes data)
     @cython.locals(scan=HeaderScanner, call="unsigned int")
     cpdef _on_message(self, StreamConnection connection, bytes message)
-    @cython.locals(inbox=Inbox, data=bytes, connection=StreamConnection)
+    @cython.locals(inbox=InterProcessQueue, data=bytes, connection=StreamConnection)
     cpdef _queue_messages_from_workers(self)
     @cython.locals(scan=HeaderScanner)
     cpdef _update_transactions_on_send(self, StreamConnection connection, bytes data)

@@ -24,8 +24,8 @@ from proxy.streams.framing import KEEPALIVE_PING
 from proxy.streams.header_scan import (
     ensure_content_length,
     is_response,
-    scan_branch_and_method,
     scan_headers,
+    scan_transaction_key,
 )
 from proxy.streams.websocket import CLOSE_NORMAL
 from workers.streams.connection import (
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from proxy.shm.process_table import Counters
     from proxy.streams.header_scan import HeaderScanner
     from workers.runtime.logs import Log
-    from workers.runtime.mailbox import Mailbox
+    from workers.runtime.mailbox import IpcMailbox
     from workers.streams.handshake import ConnectionHandshaker
     from workers.streams.worker_dispatch import WorkerDispatcher
     from workers.system.stream_listeners import StreamListener
@@ -86,7 +86,7 @@ class ConnectionEventLoop(OpenConnections):
     def __init__(
         self,
         flows: FlowTable,
-        mailbox: Mailbox,
+        mailbox: IpcMailbox,
         dispatcher: WorkerDispatcher,
         listeners: tuple[StreamListener, ...],
         admission: ConnectionAdmission,
@@ -155,7 +155,7 @@ class ConnectionEventLoop(OpenConnections):
             len(self.connections_in_handshake) > 0 and self.connection_limiter.is_at_handshake_limit
         )
         if is_busy:
-            self.exempt_stalled_handshakes_from_limit()
+            self.release_slots_of_stalled_handshakes()
             is_busy = self.connection_limiter.is_at_handshake_limit
         self.set_accepting(not is_busy)
         self.flush()
@@ -391,7 +391,7 @@ class ConnectionEventLoop(OpenConnections):
         This process retransmits each inbound request to a worker until the worker responds.
         An outgoing response ends these retransmissions for the matching request.
         """
-        scan = scan_branch_and_method(
+        scan = scan_transaction_key(
             data, self.pending_received_sip_requests.pending_cancel_count > 0
         )
         if scan.branch_start == 0 or scan.ack_or_cancel_marker == _ACK_METHOD_FIRST_BYTE:

@@ -5,7 +5,7 @@ from proxy.shm.flows cimport FlowTable
 from proxy.sip.address cimport Address, address_from_sockaddr
 from proxy.sip.grammar cimport Bytes, word_at
 from proxy.sip.scanner cimport datagram_call_id_hash
-from proxy.streams.retransmission cimport RetransmitterToWorkers
+from proxy.streams.retransmission cimport StreamRequestRetryQueue
 from proxy.transaction.timers cimport TimerQueue, Timers
 from workers.streams.connection cimport StreamConnection, ConnectionCallbacks
 from workers.streams.worker_dispatch cimport WorkerDispatcher
@@ -24,8 +24,8 @@ cdef class OpenConnections(ConnectionCallbacks):
     cdef readonly object log
     cdef readonly Timers timers
     cdef readonly TimerQueue idle_check_timers
-    cdef readonly RetransmitterToWorkers pending_received_sip_requests
-    cdef readonly RetransmitterToWorkers pending_sent_sip_requests
+    cdef readonly StreamRequestRetryQueue pending_received_sip_requests
+    cdef readonly StreamRequestRetryQueue pending_sent_sip_requests
     cdef readonly object poller
     cdef readonly int epoll_fd
     cdef readonly dict connections

@@ -24,7 +24,7 @@ from proxy.sip.address import (
 from proxy.sip.patching import response_address_for_closed_flow
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.streams.admission import ConnectionAdmission
-from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S, RetransmitterToWorkers
+from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S, StreamRequestRetryQueue
 from proxy.transaction.timers import Timers
 from workers.streams.connection import (
     STATE_CLOSED,
@@ -84,11 +84,11 @@ class OpenConnections(ConnectionCallbacks):
         self.timers = Timers()
         self.idle_check_timers = self.timers.get_queue_for_duration(IDLE_CHECK_INTERVAL_S)
         max_pending_request_bytes = connection_limiter.limits.max_pending_request_bytes
-        self.pending_received_sip_requests = RetransmitterToWorkers(
+        self.pending_received_sip_requests = StreamRequestRetryQueue(
             self.timers, max_pending_request_bytes, self._resend_request_to_worker
         )
         # requests that we sent; never retransmitted
-        self.pending_sent_sip_requests = RetransmitterToWorkers(
+        self.pending_sent_sip_requests = StreamRequestRetryQueue(
             self.timers,
             max_pending_request_bytes,
             self._resend_request_to_worker,
@@ -184,7 +184,7 @@ class OpenConnections(ConnectionCallbacks):
         else:
             self.stalled_handshakes.pop(connection, None)
 
-    def exempt_stalled_handshakes_from_limit(self) -> None:
+    def release_slots_of_stalled_handshakes(self) -> None:
         """Stop counting stalled handshakes toward the limit on concurrent handshakes.
 
         A handshake is stalled if its peer has sent nothing for a while. Such handshakes could

@@ -64,7 +64,7 @@ class StreamTransportProcess:
             self.dispatcher_to_workers,
             process_context.stream_tables.listeners,
             ConnectionAdmission(build_stream_limits(process_context.config)),
-            self.build_tls_ws_proxy_handshaker(process_context),
+            self.build_connection_handshaker(process_context),
             process_context.tables.process_table.counters(process_context.process_table_row),
             process_context.log,
         )
@@ -72,7 +72,7 @@ class StreamTransportProcess:
         self.update_cert_days_left()
         process_context.reload_prepare_callback = self.prepare_reload
 
-    def build_tls_ws_proxy_handshaker(
+    def build_connection_handshaker(
         self, process_context: ChildProcessContext
     ) -> ConnectionHandshaker:
         """Build the object that performs the PROXY, TLS and WebSocket handshakes of new
@@ -100,9 +100,7 @@ class StreamTransportProcess:
             return
         self.tls_file_metadata = file_states
         try:
-            self.loop.connection_handshaker = self.build_tls_ws_proxy_handshaker(
-                self.process_context
-            )
+            self.loop.connection_handshaker = self.build_connection_handshaker(self.process_context)
         except (SipherdError, OSError) as error:
             self.process_context.log.error("cannot reload certificate", reason=error)
             return
@@ -134,7 +132,7 @@ class StreamTransportProcess:
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
-        handshaker = self.build_tls_ws_proxy_handshaker(process_context)
+        handshaker = self.build_connection_handshaker(process_context)
         limits = build_stream_limits(process_context.config)
 
         def commit() -> None:
@@ -167,7 +165,7 @@ class StreamTransportProcess:
                 certs_checked_at = loop.now
                 self.reload_certificates()
             if other_fds:
-                self.flow_table.set_streams_process_state(STREAMS_PROCESS_STATE_STOPPED)
+                self.flow_table.set_owner_process_state(STREAMS_PROCESS_STATE_STOPPED)
                 return 0
             events = loop.wait_for_events(HEARTBEAT_INTERVAL_S)
 

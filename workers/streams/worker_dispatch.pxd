@@ -1,10 +1,10 @@
 cimport cython
 from libc.stdint cimport uint32_t
 
-from proxy.shm.draining_calls cimport DrainingWorkerCalls
-from proxy.shm.inbox cimport Inbox
+from proxy.shm.draining_calls cimport CallIdsOfDrainingWorker
+from proxy.shm.inbox cimport InterProcessQueue
 from proxy.shm.process_table cimport Counters
-from proxy.shm.shards cimport ShardTable
+from proxy.shm.shards cimport CallIdToWorkerMap
 from proxy.sip.address cimport Address
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
@@ -18,7 +18,7 @@ cdef class WorkerDispatcher:
     cdef readonly object process_context
     cdef readonly object worker_table
     cdef readonly list inboxes
-    cdef readonly ShardTable call_id_shard_table
+    cdef readonly CallIdToWorkerMap call_id_shard_table
     cdef readonly Counters counters
     cdef readonly list draining_workers
     cdef readonly dict inboxes_to_wake
@@ -26,9 +26,9 @@ cdef class WorkerDispatcher:
     cpdef dispatch(self, uint32_t call_id_hash, int listener, Address source, long long received_ns,
                   bytes data)
     cpdef report_unsent_request(self, bytes data)
-    @cython.locals(worker_index=int, inbox=Inbox)
+    @cython.locals(worker_index=int, inbox=InterProcessQueue)
     cdef _push_to_worker_inbox(self, uint32_t call_id_hash, int listener, bytes sockaddr,
         long long received_ns, bytes data)
-    @cython.locals(worker_index=int, draining_calls=DrainingWorkerCalls)
+    @cython.locals(worker_index=int, draining_calls=CallIdsOfDrainingWorker)
     cdef int _find_owning_worker(self, uint32_t call_id_hash) except -1
     cpdef wake_workers(self)

@@ -6,14 +6,14 @@ from typing import Final
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits.counters import DATAGRAMS_TO_OTHER_WORKERS, IPC_MESSAGES_LOST_TO_FULL_INBOX
-from proxy.shm.draining_calls import DrainingWorkerCalls
-from proxy.shm.inbox import Inbox
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
+from proxy.shm.inbox import InterProcessQueue
 from proxy.sip.address import Address
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import (
     InternalMessage,
-    get_call_set_of_draining_worker,
+    get_call_ids_of_draining_worker,
     get_worker_inbox,
 )
 from workers.system.wakeups import wake_inbox_owners
@@ -37,17 +37,17 @@ class WorkerDispatcher:
         self.counters = process_context.tables.process_table.counters(
             process_context.process_table_row
         )
-        self.draining_workers: list[tuple[int, DrainingWorkerCalls]] = []
-        self.inboxes_to_wake: dict[int, Inbox] = {}
+        self.draining_workers: list[tuple[int, CallIdsOfDrainingWorker]] = []
+        self.inboxes_to_wake: dict[int, InterProcessQueue] = {}
         self.seen_worker_table_version = -1
 
     def refresh_draining_workers(self) -> None:
         """Refresh the list of draining workers if the worker table has changed."""
-        version = self.worker_table.commands_version
+        version = self.worker_table.latest_command_number
         if version != self.seen_worker_table_version:
             self.seen_worker_table_version = version
             self.draining_workers = [
-                (n, get_call_set_of_draining_worker(self.process_context, n))
+                (n, get_call_ids_of_draining_worker(self.process_context, n))
                 for n in self.worker_table.draining_slots()
             ]
 

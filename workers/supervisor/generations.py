@@ -43,7 +43,7 @@ _WORKER_HANDOVER_POLL_INTERVAL_S: Final = 0.002
 WORKER_DRAIN_POLL_INTERVAL_S: Final = 0.1
 
 
-class WorkerGenerations:
+class RollingWorkerRestart:
     """Replaces one generation of worker processes with the next, without losing calls.
 
     A generation is a set of workers that were started together. It is incoming (starting up),
@@ -125,9 +125,10 @@ class WorkerGenerations:
         worker_table = self._worker_table
         return all(
             worker_table.lifecycle_phase(slot.index) is WorkerPhase.EMPTY
-            and worker_table.acked_commands_version(slot.index) >= self.serving_generation.version
+            and worker_table.last_acknowledged_command_number(slot.index)
+            >= self.serving_generation.version
             for all_generation in self.all_generations
-            for slot in all_generation.running_slots
+            for slot in all_generation.running_workers
         )
 
     def next_deadline(self, now: float) -> float:
@@ -143,13 +144,13 @@ class WorkerGenerations:
         reason: str,
         worker_count: int,
         endpoints: tuple[Endpoint, ...],
-        hold_handover: bool = False,
+        wait_for_explicit_handover: bool = False,
     ) -> None:
         """Start a new generation of worker processes to replace the serving ones.
 
-        They take over as soon as all are ready or, with `hold_handover`, only when
-        `start_handover()` is called. Raise `SipherdError`, with nothing changed, if their sockets
-        or files cannot be opened.
+        They take over as soon as all are ready or, with `wait_for_explicit_handover`, only when
+        `hand_over_to_new_workers()` is called. Raise `SipherdError`, with nothing changed, if their
+        sockets or files cannot be opened.
         """
         number, now = self.last_generation_number + 1, self._os_interface.now()
         worker_indexes = self._find_unused_worker_indexes(worker_count)
@@ -160,7 +161,7 @@ class WorkerGenerations:
             raise
         spec = self.serving_generation.slots[0].spec
         slots = [
-            create_worker_slot(spec, worker_index, number, index)
+            create_worker_process_slot(spec, worker_index, number, index)
             for index, worker_index in enumerate(worker_indexes)
         ]
         incoming = WorkerGeneration(
@@ -179,7 +180,7 @@ class WorkerGenerations:
             incoming,
             number,
             "",
-            hold_handover,
+            wait_for_explicit_handover,
         )
         self.target_worker_count = len(slots)  # later requests change the count from here
         self._log.notice("workers starting", generation=number, workers=len(slots), why=reason)
@@ -214,7 +215,7 @@ class WorkerGenerations:
 
     # -- the hand-over -----------------------------------------------------------------------------
 
-    def start_handover(self) -> None:
+    def hand_over_to_new_workers(self) -> None:
         """Start the hand-over from the serving workers to the new generation of workers.
 
         Do nothing if the hand-over has already started.
@@ -230,7 +231,7 @@ class WorkerGenerations:
                 if endpoint not in new_endpoints
             ]
             slot.is_expected_to_exit, slot.respawn_at = True, None
-            self._worker_table.set_listeners_kept_while_draining(
+            self._worker_table.set_listeners_of_draining_worker(
                 slot.index, sum(1 << listener_id for listener_id in dropped_listeners)
             )
             self._worker_table.set_command(slot.index, WorkerCommand.DRAIN)
@@ -241,10 +242,10 @@ class WorkerGenerations:
                 if endpoint in new_endpoints
             ]
             for slot in generation.slots:
-                listeners = self._worker_table.listeners_kept_while_draining(slot.index)
+                listeners = self._worker_table.listener_mask_of_draining_worker(slot.index)
                 for listener_id in reused_listeners:
                     listeners &= ~(1 << listener_id)
-                self._worker_table.set_listeners_kept_while_draining(slot.index, listeners)
+                self._worker_table.set_listeners_of_draining_worker(slot.index, listeners)
         for slot in incoming.slots:
             slot.was_ever_ready = True  # no way back now: a worker that exits is restarted
         incoming.version = self.publish_worker_commands()
@@ -320,16 +321,17 @@ class WorkerGenerations:
             if self._have_workers_read_commands(generation.version) or now >= generation.deadline:
                 self._complete_handover(now)
         elif self.is_new_generation_ready and not self._must_wait_for_start_handover:
-            self.start_handover()
+            self.hand_over_to_new_workers()
         elif now >= generation.deadline and not self.is_new_generation_ready:
             self.abandon_new_generation(f"not ready within {BOOT_DEADLINE_S:.0f} s")
 
     def _advance_draining_generation(self, generation: WorkerGeneration, now: float) -> None:
-        if not generation.running_slots:
+        if not generation.running_workers:
             self._remove_generation(generation)
         elif generation.state is WorkerGenerationState.DRAINING:
             phases = {
-                self._worker_table.lifecycle_phase(slot.index) for slot in generation.running_slots
+                self._worker_table.lifecycle_phase(slot.index)
+                for slot in generation.running_workers
             }
             if phases == {WorkerPhase.EMPTY} or now >= generation.deadline:
                 self._begin_closing_generation(generation, now)
@@ -340,15 +342,15 @@ class WorkerGenerations:
         elif generation.state is not WorkerGenerationState.EXITING:
             self._stop_generation(generation, now)
         elif now >= generation.deadline:
-            for slot in generation.running_slots:
+            for slot in generation.running_workers:
                 self._os_interface.kill(slot.pid, signal.SIGKILL)
             generation.deadline = NO_DEADLINE
 
     def _begin_closing_generation(self, generation: WorkerGeneration, now: float) -> None:
         active_calls = sum(
-            self._worker_table.active_calls(slot.index) for slot in generation.running_slots
+            self._worker_table.active_calls(slot.index) for slot in generation.running_workers
         )
-        for slot in generation.running_slots:
+        for slot in generation.running_workers:
             self._worker_table.set_command(slot.index, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES)
         generation.version = self.publish_worker_commands()
         generation.state, generation.deadline = (
@@ -424,9 +426,9 @@ class WorkerGenerations:
             for slot in all_generation.slots:
                 if slot.is_expected_to_exit and not slot.pid:
                     self._worker_table.set_command(slot.index, WorkerCommand.NO_WORKER)
-        version = self._worker_table.increment_commands_version()
+        version = self._worker_table.increment_command_number()
         for all_generation in self.all_generations:
-            for slot in all_generation.running_slots:
+            for slot in all_generation.running_workers:
                 wake_child(slot)
         return version
 
@@ -436,27 +438,27 @@ class WorkerGenerations:
         `version` is the version of the shared worker table that contains those commands.
         """
         return all(
-            self._worker_table.acked_commands_version(slot.index) >= version
+            self._worker_table.last_acknowledged_command_number(slot.index) >= version
             for item in (*self.draining_generations, self.serving_generation)
             if item.state is not WorkerGenerationState.EXITING
-            for slot in item.running_slots
+            for slot in item.running_workers
         )
 
 
-def create_worker_slot(
-    spec: ChildProcessSpec, worker_index: int, generation: int, position: int
+def create_worker_process_slot(
+    spec: ChildProcessSpec, worker_index: int, generation: int, position_in_generation: int
 ) -> ChildProcessSlot:
     """Create the supervisor's record (`ChildProcessSlot`) for a new worker process.
 
-    `worker_index` is its index in the shared worker table, and `position` is its number within its
-    generation.
+    `worker_index` is its index in the shared worker table, and `position_in_generation` is its
+    number within its generation.
     """
     return ChildProcessSlot(
         spec,
         worker_index,
         FIRST_WORKER_PROCESS_TABLE_ROW + worker_index,
         generation=generation,
-        position_in_generation=position,
+        position_in_generation=position_in_generation,
     )
 
 
@@ -468,8 +470,8 @@ def wake_child(slot: ChildProcessSlot) -> None:
         signal_eventfd(slot.stop_fd)
 
 
-def create_initial_slots(
-    specs: list[ChildProcessSpec], endpoints: tuple[Endpoint, ...]
+def create_initial_process_slots(
+    process_specs: list[ChildProcessSpec], listen_endpoints: tuple[Endpoint, ...]
 ) -> ChildProcesses:
     """Create the supervisor's record (`ChildProcessSlot`) of each child process to start with the
     server.
@@ -478,18 +480,18 @@ def create_initial_slots(
     """
     other_children = [
         (spec, index)
-        for spec in specs
+        for spec in process_specs
         if not spec.reads_sip_udp_sockets
         for index in range(spec.process_count)
     ]
     workers = [
-        create_worker_slot(spec, worker_index, 1, worker_index)
-        for spec in specs
+        create_worker_process_slot(spec, worker_index, 1, worker_index)
+        for spec in process_specs
         if spec.reads_sip_udp_sockets
         for worker_index in range(spec.process_count)
     ]
     slots = [
         ChildProcessSlot(spec, index, row) for row, (spec, index) in enumerate(other_children, 1)
     ]
-    first_generation = WorkerGeneration(1, endpoints, workers, WorkerGenerationState.SERVING)
+    first_generation = WorkerGeneration(1, listen_endpoints, workers, WorkerGenerationState.SERVING)
     return ChildProcesses([*slots, *workers], [first_generation])

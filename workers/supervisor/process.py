@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING, Final
 from proxy.limits import counters
 from workers.runtime.child import BOOT_DEADLINE_S, ExitCode, run_child_entry_point
 from workers.supervisor import signals
-from workers.supervisor.generations import WorkerGenerations, wake_child
+from workers.supervisor.generations import RollingWorkerRestart, wake_child
 from workers.supervisor.reload import ReloadProcedure
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.restarts import (
-    NoRestartDecision,
-    RestartChildDecision,
+    DecisionNotToRestart,
+    DecisionToRestartChild,
     StopServerDecision,
     decide_restart,
     record_child_failure,
@@ -39,7 +39,7 @@ from workers.supervisor.validation import ValidationProcess
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
 if TYPE_CHECKING:
-    from workers.supervisor.generations import WorkerGenerations
+    from workers.supervisor.generations import RollingWorkerRestart
     from workers.supervisor.resources import SupervisorResources
     from workers.supervisor.system import SystemCalls
 
@@ -53,7 +53,7 @@ MAX_FAILED_LOOP_ITERATIONS: Final = 5
 WORKER_DRAIN_POLL_INTERVAL_S: Final = 0.01  # interval for checking whether the workers have drained
 
 
-class ReloadUpgradeScheduler:
+class ReloadAndUpgradeQueue:
     """Runs reloads and upgrades one at a time.
 
     Requests that arrive while one is running are queued, without duplicates, in order of arrival.
@@ -63,7 +63,7 @@ class ReloadUpgradeScheduler:
         self,
         resources: SupervisorResources,
         system: SystemCalls,
-        generations: WorkerGenerations,
+        generations: RollingWorkerRestart,
         slots: list[ChildProcessSlot],
     ) -> None:
         self._worker_generations = generations
@@ -155,7 +155,7 @@ class ReloadUpgradeScheduler:
         )
 
 
-class SupervisorStage(enum.Enum):
+class SupervisorLifecycleStage(enum.Enum):
     """Lifecycle stage of the supervisor."""
 
     STARTING = "starting"
@@ -165,17 +165,19 @@ class SupervisorStage(enum.Enum):
     STOPPED = "stopped"
 
 
-_SHUTDOWN_STAGES: Final = frozenset({SupervisorStage.DRAINING, SupervisorStage.STOPPING})
+_SHUTDOWN_STAGES: Final = frozenset(
+    {SupervisorLifecycleStage.DRAINING, SupervisorLifecycleStage.STOPPING}
+)
 
 
 @dataclass(slots=True)
 class _SupervisorState:
     """The supervisor's current lifecycle stage, its deadline and the exit status."""
 
-    stage: SupervisorStage = SupervisorStage.STARTING
+    stage: SupervisorLifecycleStage = SupervisorLifecycleStage.STARTING
     stage_deadline: float | None = None
     # the last stage announced to the children and to systemd
-    last_announced_lifecycle_stage: SupervisorStage | None = None
+    last_announced_lifecycle_stage: SupervisorLifecycleStage | None = None
     is_finished: bool = False  # a plain flag, because the loop condition must not raise
     exit_status: int = 0
     is_clean_shutdown: bool = True  # no child had to be killed while it was stopping
@@ -194,14 +196,15 @@ class Supervisor:
         has_children = any(slot.pid for slot in self.child_process_slots)
         self.lifecycle_state = (
             _SupervisorState(
-                SupervisorStage.RUNNING, last_announced_lifecycle_stage=SupervisorStage.RUNNING
+                SupervisorLifecycleStage.RUNNING,
+                last_announced_lifecycle_stage=SupervisorLifecycleStage.RUNNING,
             )
             if has_children
             else _SupervisorState()
         )
         self._os_interface = system
-        self.worker_generations = WorkerGenerations(resources, system, children, self._spawn)
-        self.reload_scheduler = ReloadUpgradeScheduler(
+        self.worker_generations = RollingWorkerRestart(resources, system, children, self._spawn)
+        self.reload_scheduler = ReloadAndUpgradeQueue(
             resources, system, self.worker_generations, self.child_process_slots
         )
         self._heartbeats_checked_at = self._watchdog_pinged_at = system.now()
@@ -214,7 +217,7 @@ class Supervisor:
 
     def run(self) -> int:
         """Run until stopped and return the exit status."""
-        if self.lifecycle_state.stage is SupervisorStage.STARTING:
+        if self.lifecycle_state.stage is SupervisorLifecycleStage.STARTING:
             self._spawn_all()
         while not self.lifecycle_state.is_finished:
             try:
@@ -258,7 +261,7 @@ class Supervisor:
         self._check_heartbeats(now)
         self._respawn_due_children(now)
         self._advance_lifecycle_stage(now)
-        if self.lifecycle_state.stage is SupervisorStage.RUNNING:
+        if self.lifecycle_state.stage is SupervisorLifecycleStage.RUNNING:
             self.reload_scheduler.tick(now)
         self._flush_log()
 
@@ -306,9 +309,9 @@ class Supervisor:
         ]
         if self.lifecycle_state.stage_deadline is not None:
             deadlines.append(self.lifecycle_state.stage_deadline)
-        if self.lifecycle_state.stage is SupervisorStage.DRAINING:
+        if self.lifecycle_state.stage is SupervisorLifecycleStage.DRAINING:
             deadlines.append(now + WORKER_DRAIN_POLL_INTERVAL_S)
-        if self.lifecycle_state.stage is SupervisorStage.RUNNING:
+        if self.lifecycle_state.stage is SupervisorLifecycleStage.RUNNING:
             deadlines.append(self.reload_scheduler.next_deadline(now))
         if self.resources.log_output.sink.has_backlog:
             deadlines.append(now + LOG_FLUSH_INTERVAL_S)
@@ -346,7 +349,7 @@ class Supervisor:
         )
         self.log.notice("stopping", signal=name, drain_s=drain_s, grace_s=self._shutdown_grace_s)
         self.lifecycle_state.stage_deadline = self._os_interface.now() + drain_s
-        self.lifecycle_state.stage = SupervisorStage.DRAINING
+        self.lifecycle_state.stage = SupervisorLifecycleStage.DRAINING
 
     @property
     def _shutdown_grace_s(self) -> float:
@@ -354,7 +357,7 @@ class Supervisor:
 
     def _enter_stopping_stage(self, grace_s: float) -> None:
         self.lifecycle_state.stage_deadline = self._os_interface.now() + grace_s
-        self.lifecycle_state.stage = SupervisorStage.STOPPING
+        self.lifecycle_state.stage = SupervisorLifecycleStage.STOPPING
 
     def _announce_lifecycle_stage(self, now: float) -> None:
         """Tell the children and systemd that the server is now running, draining or stopping.
@@ -362,16 +365,19 @@ class Supervisor:
         Each stage is announced once. If that fails, the next loop iteration tries again.
         """
         stage = self.lifecycle_state.stage
-        if stage in {SupervisorStage.STARTING, self.lifecycle_state.last_announced_lifecycle_stage}:
+        if stage in {
+            SupervisorLifecycleStage.STARTING,
+            self.lifecycle_state.last_announced_lifecycle_stage,
+        }:
             return
-        if stage is SupervisorStage.RUNNING:
+        if stage is SupervisorLifecycleStage.RUNNING:
             self.resources.store_sockets_in_systemd()
             self.log.notice("running", **self._startup_log_fields())
             self.resources.systemd_notifier.notify_ready("running")
         else:
             self.resources.systemd_notifier.notify_stopping()
             self.reload_scheduler.kill_validation_process()
-            if stage is SupervisorStage.DRAINING:
+            if stage is SupervisorLifecycleStage.DRAINING:
                 self.worker_generations.reject_new_requests(now)
             else:
                 self._stop_children()
@@ -404,10 +410,12 @@ class Supervisor:
             self._restart_after_upgrade(slot, exit)
             return
         stopping = (
-            self.lifecycle_state.stage is SupervisorStage.STOPPING or slot.is_expected_to_exit
+            self.lifecycle_state.stage is SupervisorLifecycleStage.STOPPING
+            or slot.is_expected_to_exit
         )
         stopping |= (
-            self.lifecycle_state.stage is SupervisorStage.DRAINING and exit.code == ExitCode.OK
+            self.lifecycle_state.stage is SupervisorLifecycleStage.DRAINING
+            and exit.code == ExitCode.OK
         )
         decision = decide_restart(exit, slot, stopping, now)
         self.resources.tables.process_table.release_row(slot.row)
@@ -418,7 +426,7 @@ class Supervisor:
         if not stopping:
             slot.respawn_at = now  # remains in effect if the code below fails
         slot.pid = 0
-        if isinstance(decision, RestartChildDecision):
+        if isinstance(decision, DecisionToRestartChild):
             self._restart_child(slot, decision.delay_s, now)
             self.log.warning(
                 "process replaced" if slot.pid else "process ended",
@@ -435,7 +443,7 @@ class Supervisor:
             self.log.error("giving up", reason=decision.reason)
             self.lifecycle_state.exit_status = 1
             self._enter_stopping_stage(slot.spec.shutdown_grace_s)
-        elif isinstance(decision, NoRestartDecision):
+        elif isinstance(decision, DecisionNotToRestart):
             slot.respawn_at = None
             self.lifecycle_state.is_clean_shutdown &= (
                 exit.signal is None or self.lifecycle_state.stage not in _SHUTDOWN_STAGES
@@ -466,7 +474,7 @@ class Supervisor:
             self._spawn(slot)
 
     def _respawn_due_children(self, now: float) -> None:
-        if self.lifecycle_state.stage is SupervisorStage.STOPPING:
+        if self.lifecycle_state.stage is SupervisorLifecycleStage.STOPPING:
             return
         for slot in self.child_process_slots:
             if slot.respawn_at is not None and slot.respawn_at <= now:
@@ -478,7 +486,7 @@ class Supervisor:
         slot.ready_at = slot.sigabrt_sent_at = slot.exit_deadline = None
         try:
             if slot.generation:
-                self.resources.tables.worker_table.reset_phase(slot.index)
+                self.resources.tables.worker_table.reset_lifecycle_phase(slot.index)
             slot.spec.load_entry_point()
             self.resources.open_stop_eventfd(slot)
             pid = self._os_interface.fork(partial(self._child_main, slot))
@@ -515,10 +523,10 @@ class Supervisor:
                     "process is up", what=slot.process_title, after_s=now - slot.started_at
                 )
         self._ready_pids.clear()
-        if self.lifecycle_state.stage is SupervisorStage.STARTING and all(
+        if self.lifecycle_state.stage is SupervisorLifecycleStage.STARTING and all(
             slot.ready_at for slot in self.child_process_slots
         ):
-            self.lifecycle_state.stage = SupervisorStage.RUNNING
+            self.lifecycle_state.stage = SupervisorLifecycleStage.RUNNING
 
     def _startup_log_fields(self) -> dict[str, object]:
         listeners = self.resources.config.listen.by_transport.items()
@@ -607,13 +615,13 @@ class Supervisor:
 
     def _advance_lifecycle_stage(self, now: float) -> None:
         self._announce_lifecycle_stage(now)
-        if self.lifecycle_state.stage is SupervisorStage.DRAINING and (
+        if self.lifecycle_state.stage is SupervisorLifecycleStage.DRAINING and (
             self.worker_generations.are_all_workers_drained
             or now >= (self.lifecycle_state.stage_deadline or now)
         ):
             self._enter_stopping_stage(self._shutdown_grace_s)
             self._announce_lifecycle_stage(now)
-        if self.lifecycle_state.stage is not SupervisorStage.STOPPING:
+        if self.lifecycle_state.stage is not SupervisorLifecycleStage.STOPPING:
             return
         running = [slot for slot in self.child_process_slots if slot.pid]
         if not running:
@@ -627,8 +635,11 @@ class Supervisor:
             self.lifecycle_state.stage_deadline = None  # the kernel does the rest
 
     def _finish_shutdown(self) -> None:
-        self.lifecycle_state.stage, self.lifecycle_state.is_finished = SupervisorStage.STOPPED, True
+        self.lifecycle_state.stage, self.lifecycle_state.is_finished = (
+            SupervisorLifecycleStage.STOPPED,
+            True,
+        )
         self.resources.log_output.forward_child_lines()
         self.resources.tables.process_table.release_row(0)
-        self.resources.tables.close(clean=self.lifecycle_state.is_clean_shutdown)
+        self.resources.tables.close(is_clean_shutdown=self.lifecycle_state.is_clean_shutdown)
         self.log.notice("stopped", clean=self.lifecycle_state.is_clean_shutdown)

@@ -18,7 +18,7 @@ from proxy.errors import ConfigError, SipherdError
 from proxy.limits import counters
 from workers.runtime.child import ExitCode
 from workers.runtime.reload_outcome import ReloadOutcome
-from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
+from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script, run_script
 from workers.settings.reloadable import (
@@ -34,7 +34,7 @@ from workers.system import memory, priority
 
 if TYPE_CHECKING:
     from workers.settings.sections import Config
-    from workers.supervisor.generations import WorkerGenerations
+    from workers.supervisor.generations import RollingWorkerRestart
     from workers.supervisor.resources import SupervisorResources
 
 _VALIDATION_TIMEOUT_S: Final = 30.0  # time limit of the validation process
@@ -57,7 +57,7 @@ class ReloadProcedure:
     """
 
     supervisor_resources: SupervisorResources
-    worker_generations: WorkerGenerations
+    worker_generations: RollingWorkerRestart
     child_slots: list[ChildProcessSlot]
     validation_process: ValidationProcess
 
@@ -111,7 +111,7 @@ class ReloadProcedure:
             self.worker_generations.target_worker_count = count
             return False
         self.worker_generations.start_generation(
-            "reload", count, config.listen.udp, hold_handover=True
+            "reload", count, config.listen.udp, wait_for_explicit_handover=True
         )
         return True
 
@@ -122,7 +122,7 @@ class ReloadProcedure:
         too. Raise SipherdError if a process cannot apply the configuration or does not respond in
         time.
         """
-        self.supervisor_resources.config_reload_state.propose_new_config()
+        self.supervisor_resources.config_reload_state.ask_processes_to_prepare()
         self.supervisor_resources.wake_all_children()
         yield WaitCondition(
             lambda: (
@@ -185,7 +185,7 @@ class ReloadProcedure:
         resources.config_reload_state.commit_or_abort_reload(should_commit=True)
         resources.wake_all_children()
         if replaces_workers:
-            self.worker_generations.start_handover()
+            self.worker_generations.hand_over_to_new_workers()
         resources.systemd_notifier.notify_ready(
             f"running, edition {resources.config_reload_state.committed_revision_number}"
         )
@@ -285,7 +285,7 @@ def load_config_revision(running_config: Config, running_bytecode: bytes) -> Con
 
 
 def validate_config_files(
-    config_reload_state: SharedConfigReloadState,
+    config_reload_state: ConfigReloadCoordinator,
     running_config: Config,
     running_bytecode: bytes,
     nice_value: int,

@@ -23,8 +23,8 @@ from proxy.sip.address import Address
 from workers.runtime.child import ChildProcessContext, set_process_title
 from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME, SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings, LogPipe, LogSink
-from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
+from workers.runtime.mailbox import IpcMailbox
+from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -42,14 +42,14 @@ from workers.supervisor.upgrade_state import LiveUpgradeHistory
 from workers.system import priority
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 from workers.system.wakeups import signal_eventfd
-from workers.tables.limits import create_configured_rate_limit_pipes
+from workers.tables.limits import create_configured_rate_limiters
 from workers.tables.runtime_dir import (
     load_or_create_node_secret,
     lock_runtime_dir,
     prepare_runtime_dir,
 )
 from workers.tables.shared_files import SharedTables, open_shared_tables
-from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME, SharedStreamTransportResources
+from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME, StreamListenersAndQueues
 
 _SUPERVISOR_PROCESS_TITLE: Final = "supervisor"
 _LOOKUPS_MAILBOX_BYTES: Final = 1 << 20  # mailbox size for HTTP queries
@@ -88,13 +88,15 @@ class LogOutput:
             self.sink.write,
         )
 
-    def create_child_log(self, slot: ChildProcessSlot, count_dropped: Callable[[], object]) -> Log:
+    def create_child_log(
+        self, slot: ChildProcessSlot, on_lines_dropped: Callable[[], object]
+    ) -> Log:
         """Create a child's logger, which writes to the pipe and counts dropped lines."""
 
         def write(line: bytes) -> bool:
             is_written = self.pipe.write(line)
             if not is_written:
-                count_dropped()
+                on_lines_dropped()
             return is_written
 
         return Log(
@@ -117,9 +119,9 @@ class SupervisorResources:
     runtime_dir_lock_fd: int
     reuseport_groups_by_endpoint: dict[Endpoint, ReuseportSocketGroup]
     inbox_eventfds: list[int]
-    lookups_mailbox: Mailbox | None
-    clusterer_mailbox: Mailbox | None
-    stream_tables: SharedStreamTransportResources | None
+    lookups_mailbox: IpcMailbox | None
+    clusterer_mailbox: IpcMailbox | None
+    stream_tables: StreamListenersAndQueues | None
     eventfds_of_change_readers: list[int]
     tables: SharedTables
     node_secret: bytes
@@ -129,7 +131,7 @@ class SupervisorResources:
     readiness_pipe: tuple[int, int]  # pipe to which each child writes its PID when it is ready
     policy_bytecode: bytes  # the policy, compiled
     # shared state through which a reload offers a configuration revision
-    config_reload_state: SharedConfigReloadState
+    config_reload_state: ConfigReloadCoordinator
     systemd_notifier: SystemdNotifier
     live_upgrade_history: LiveUpgradeHistory = field(default_factory=LiveUpgradeHistory)
     # wakes all processes of this program version
@@ -170,13 +172,13 @@ class SupervisorResources:
             runtime_dir_lock_fd=lock_fd,
             reuseport_groups_by_endpoint=groups,
             inbox_eventfds=[_create_eventfd() for _ in range(MAX_WORKER_SLOTS)],
-            lookups_mailbox=Mailbox.open(_LOOKUPS_MAILBOX_BYTES)
+            lookups_mailbox=IpcMailbox.open(_LOOKUPS_MAILBOX_BYTES)
             if config.needs_lookup_process
             else None,
-            clusterer_mailbox=Mailbox.open(_CLUSTERER_MAILBOX_BYTES)
+            clusterer_mailbox=IpcMailbox.open(_CLUSTERER_MAILBOX_BYTES)
             if config.cluster.is_clustering_enabled
             else None,
-            stream_tables=SharedStreamTransportResources.open(config),
+            stream_tables=StreamListenersAndQueues.open(config),
             eventfds_of_change_readers=[_create_eventfd() for _ in range(MAX_RING_READERS)],
             tables=tables,
             node_secret=load_or_create_node_secret(config),
@@ -184,7 +186,7 @@ class SupervisorResources:
             child_nice_value=priority.INITIAL_NICE,
             readiness_pipe=os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC),
             policy_bytecode=script,
-            config_reload_state=SharedConfigReloadState(),
+            config_reload_state=ConfigReloadCoordinator(),
             systemd_notifier=systemd,
         )
 
@@ -239,7 +241,7 @@ class SupervisorResources:
                     endpoint, len(worker_indexes), receive_buffer, []
                 )
             else:
-                group.add_sockets_until_count(len(worker_indexes))
+                group.ensure_socket_count(len(worker_indexes))
         for index in worker_indexes:
             self.tables.prepare_worker_slot(
                 index, self.config.node.runtime_dir, workers.inbox_bytes
@@ -342,7 +344,7 @@ class SupervisorResources:
         self.config, self.policy_bytecode = new, revision.policy_bytecode
         if new.log.level != old.log.level:
             self.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME[new.log.level])
-        create_configured_rate_limit_pipes(self.tables.rate_limits, new)
+        create_configured_rate_limiters(self.tables.rate_limits, new)
 
     def wake_all_children(self) -> None:
         """Wake every child process immediately."""

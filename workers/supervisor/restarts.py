@@ -19,12 +19,12 @@ _MAX_RESTART_DELAY_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class NoRestartDecision:
+class DecisionNotToRestart:
     """Restart decision: the exit was expected, so nothing is done."""
 
 
 @dataclass(frozen=True, slots=True)
-class RestartChildDecision:
+class DecisionToRestartChild:
     """Restart decision: fork the child again after `delay_s` seconds."""
 
     delay_s: float
@@ -39,7 +39,7 @@ class StopServerDecision:
     reason: str
 
 
-RestartDecision = NoRestartDecision | RestartChildDecision | StopServerDecision
+RestartDecision = DecisionNotToRestart | DecisionToRestartChild | StopServerDecision
 _FATAL_STARTUP_EXIT_CODES: Final = {
     ExitCode.BOOT_FAILED,
     ExitCode.CONFIG_ERROR,
@@ -56,7 +56,7 @@ def decide_restart(
     the child was meant to stop.
     """
     if stopping:
-        return NoRestartDecision()
+        return DecisionNotToRestart()
     if not slot.was_ever_ready and exit.code in _FATAL_STARTUP_EXIT_CODES:
         return StopServerDecision(f"{slot.process_title} could not start")
     if not slot.was_ever_ready and slot.sigabrt_sent_at is not None:
@@ -65,7 +65,7 @@ def decide_restart(
         )
     if _was_killed_externally(exit, slot) and slot.ready_at is not None:
         # an external kill does not suggest that the next process will fail
-        return RestartChildDecision(0.0)
+        return DecisionToRestartChild(0.0)
     recent_failures = 1 + sum(
         1 for failed_at in slot.failures if now - failed_at <= _CRASH_COUNT_WINDOW_S
     )
@@ -75,8 +75,8 @@ def decide_restart(
         )
     max_immediate = _max_restarts_before_backoff(exit, slot)
     if recent_failures <= max_immediate:
-        return RestartChildDecision(0.0)
-    return RestartChildDecision(
+        return DecisionToRestartChild(0.0)
+    return DecisionToRestartChild(
         min(
             _MAX_RESTART_DELAY_S,
             _FIRST_RESTART_DELAY_S * 2.0 ** (_consecutive_failure_count(slot, now) - max_immediate),

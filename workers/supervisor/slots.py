@@ -107,7 +107,7 @@ class WorkerGeneration:
     version: int = 0  # worker table version that all workers must see before the next step
 
     @property
-    def running_slots(self) -> list[ChildProcessSlot]:
+    def running_workers(self) -> list[ChildProcessSlot]:
         """The supervisor's records (`ChildProcessSlot`) of this generation's workers that are
         currently running.
         """

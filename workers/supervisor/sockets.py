@@ -38,7 +38,7 @@ class ReuseportSocketGroup:
     receive_buffer_bytes: int
     bound_socket_count: int
 
-    def add_sockets_until_count(self, count: int) -> None:
+    def ensure_socket_count(self, count: int) -> None:
         """Create unbound sockets until the group has at least `count`."""
         try:
             while len(self.fds) < count:

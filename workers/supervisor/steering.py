@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _InstructionOrLabel = tuple[int, int | str, int, int | str] | str  # an instruction or a label
 
 
-class BpfCallIdSearchLimits(NamedTuple):
+class BpfSearchLimits(NamedTuple):
     """Limits on the bytes of a SIP message that the BPF program searches for the Call-ID.
 
     The limits are needed because the kernel restricts the length of a BPF program.
@@ -42,8 +42,8 @@ class BpfCallIdSearchLimits(NamedTuple):
 
 # Linux before 6.7 accepts only the second, shorter program
 CALL_ID_SEARCH_LIMITS_TO_TRY: Final = (
-    BpfCallIdSearchLimits(1_024, 512, 96),
-    BpfCallIdSearchLimits(576, 128, 56),
+    BpfSearchLimits(1_024, 512, 96),
+    BpfSearchLimits(576, 128, 56),
 )
 _CALL_ID_HEADER_PREFIX: Final = b"\r\nCall-ID: "
 _CALL_ID_SEARCH_START_OFFSET: Final = 64  # bytes skipped: the start line and the first Via
@@ -62,8 +62,8 @@ _CALL_ID_HEADER_AS_32_BIT_WORDS: Final = tuple(
 )
 
 
-def build_steering_program(
-    worker_count: int, limits: BpfCallIdSearchLimits = CALL_ID_SEARCH_LIMITS_TO_TRY[0]
+def build_bpf_program_to_select_worker(
+    worker_count: int, search_limits: BpfSearchLimits = CALL_ID_SEARCH_LIMITS_TO_TRY[0]
 ) -> list[bpf.Instruction]:
     """Build the BPF program that hashes a datagram's Call-ID and returns the index of the worker
     that owns the call.
@@ -89,14 +89,18 @@ def build_steering_program(
         )
     ]
     for search, search_bytes in (
-        ("first", limits.max_bytes_from_message_start - _CALL_ID_SEARCH_START_OFFSET),
-        ("second", limits.max_bytes_after_partial_name_match),
+        ("first", search_limits.max_bytes_from_message_start - _CALL_ID_SEARCH_START_OFFSET),
+        ("second", search_limits.max_bytes_after_partial_name_match),
     ):
         code += [
             *_bpf_search_call_id_header(search, search_bytes),
             *_bpf_check_call_id_header_name(),
         ]
-    code += [_BPF_LET_KERNEL_CHOOSE_SOCKET, "hash", *_bpf_hash_call_id(limits.max_call_id_bytes)]
+    code += [
+        _BPF_LET_KERNEL_CHOOSE_SOCKET,
+        "hash",
+        *_bpf_hash_call_id(search_limits.max_call_id_bytes),
+    ]
     code += [(bpf.OP_AND, 0, 0, SHARD_COUNT - 1), (bpf.OP_MODULO, 0, 0, worker_count)]
     return _resolve_bpf_jump_labels([*code, (bpf.OP_RETURN_ACCUMULATOR, 0, 0, 0)])
 
@@ -246,7 +250,9 @@ def _attach_steering_program(fd: int, worker_count: int) -> None:
     for limits in CALL_ID_SEARCH_LIMITS_TO_TRY:
         try:
             bpf.attach_bpf_program(
-                fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_steering_program(worker_count, limits)
+                fd,
+                bpf.SO_ATTACH_REUSEPORT_CBPF,
+                build_bpf_program_to_select_worker(worker_count, limits),
             )
             return
         except OSError as error:

@@ -38,7 +38,7 @@ from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
 if TYPE_CHECKING:
-    from workers.supervisor.generations import WorkerGenerations
+    from workers.supervisor.generations import RollingWorkerRestart
     from workers.supervisor.resources import SupervisorResources
 
 _DRY_RUN_TIMEOUT_S: Final = 120.0  # dry run timeout; it can be slow on a busy machine
@@ -56,7 +56,7 @@ class LiveUpgradeProcedure:
     """
 
     supervisor_resources: SupervisorResources
-    worker_generations: WorkerGenerations
+    worker_generations: RollingWorkerRestart
     child_slots: list[ChildProcessSlot]
     dry_run_process: ValidationProcess
     is_reload_pending: Callable[[], bool]

@@ -15,8 +15,8 @@ from proxy.errors import SipherdError
 from workers.runtime.child import ChildProcessSpec
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import LogPipe, LogSink
-from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
+from workers.runtime.mailbox import IpcMailbox
+from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.sections import Config
@@ -31,14 +31,14 @@ from workers.supervisor.upgrade_state import (
     UPGRADE_STATE_FORMAT_VERSION,
     LiveUpgradeHistory,
     PreviousServerVersion,
-    SavedChild,
+    SavedChildProcessState,
     SavedWorkerGeneration,
     UpgradeState,
 )
-from workers.tables.file_specs import SharedFileOpenContext
+from workers.tables.file_specs import TableSetupContext
 from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.runtime_dir import load_or_create_node_secret
-from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME, SharedStreamTransportResources
+from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME, StreamListenersAndQueues
 
 _STATE_KEY_FOR_LOG_LEVELS_FD: Final = "levels"
 _STATE_KEY_FOR_LOOKUPS_MAILBOX: Final = "lookups"
@@ -47,7 +47,7 @@ _STATE_KEY_FOR_INBOX_EVENTFDS: Final = "inboxes"
 _STATE_KEY_FOR_CHANGE_READER_EVENTFDS: Final = "readers"
 
 
-def build_rollback_target(resources: SupervisorResources) -> PreviousServerVersion:
+def capture_state_for_rollback(resources: SupervisorResources) -> PreviousServerVersion:
     """Record what is needed to return to the running program version if an upgrade fails.
 
     That is its command line, its configuration, and the shared memory through which its processes
@@ -92,7 +92,7 @@ def build_upgrade_state(
         program_number=resources.live_upgrade_history.exec_sequence_number + 1,
         command=resources.live_upgrade_history.start_command,
         rollback_target=resources.live_upgrade_history.rollback_target
-        or build_rollback_target(resources),
+        or capture_state_for_rollback(resources),
         restored_program=None,
         rollback_reason="",
         is_reload_pending=is_reload_pending,
@@ -112,9 +112,9 @@ def build_upgrade_state(
             "life": resources.supervisor_liveness_pipe,
             "ready": resources.readiness_pipe,
         },
-        children=tuple(map(SavedChild.model_validate, children.slots)),
+        children=tuple(map(SavedChildProcessState.model_validate, children.slots)),
         generations=tuple(map(SavedWorkerGeneration.model_validate, children.generations)),
-        log_backlog=log_output.sink.backlog.decode("latin-1"),
+        log_backlog=log_output.sink.buffered_lines.decode("latin-1"),
         streams={} if streams is None else streams.listener_descriptors(),
     )
 
@@ -145,7 +145,7 @@ def adopt_inherited_resources(
         eventfds_of_change_readers=list(
             upgrade_state.eventfds[_STATE_KEY_FOR_CHANGE_READER_EVENTFDS]
         ),
-        tables=inherit_tables(upgrade_state.files, SharedFileOpenContext(directory, config, log)),
+        tables=inherit_tables(upgrade_state.files, TableSetupContext(directory, config, log)),
         node_secret=load_or_create_node_secret(config),
         supervisor_liveness_pipe=upgrade_state.pipes["life"],
         child_nice_value=upgrade_state.nice,
@@ -159,7 +159,7 @@ def adopt_inherited_resources(
 
 def _adopt_config_revision(
     config: Config, upgrade_state: UpgradeState
-) -> tuple[SharedConfigReloadState, bytes]:
+) -> tuple[ConfigReloadCoordinator, bytes]:
     """Set up configuration reloads in the program that has taken over in an upgrade or rollback.
 
     Return the shared memory that records which configuration revision each child runs, and the
@@ -170,12 +170,12 @@ def _adopt_config_revision(
     that still run the other version.
     """
     if upgrade_state.restored_program is not None:
-        return SharedConfigReloadState(
+        return ConfigReloadCoordinator(
             fd=upgrade_state.restored_program.config_reload_state_fd
         ), decode_config_saved_for_rollback(upgrade_state.restored_program).policy_bytecode
-    reload_state = SharedConfigReloadState(first=upgrade_state.revision_number + 1)
+    reload_state = ConfigReloadCoordinator(first=upgrade_state.revision_number + 1)
     if upgrade_state.rollback_target is not None:
-        previous_board = SharedConfigReloadState(
+        previous_board = ConfigReloadCoordinator(
             fd=upgrade_state.rollback_target.config_reload_state_fd
         )
         # some old children run on for long, with their current revision
@@ -186,12 +186,12 @@ def _adopt_config_revision(
     return reload_state, compile_script(config.routing.script)
 
 
-def decode_config_saved_for_rollback(program: PreviousServerVersion) -> ConfigRevision:
+def decode_config_saved_for_rollback(saved_program_state: PreviousServerVersion) -> ConfigRevision:
     """Decode the configuration and policy that a program version saved before an upgrade.
 
     Only that same version can decode them, so this is used after a rollback.
     """
-    return ConfigRevision.from_bytes(base64.b64decode(program.config_revision))
+    return ConfigRevision.from_bytes(base64.b64decode(saved_program_state.config_revision))
 
 
 def _restore_log_pipe_and_sink(config: Config, upgrade_state: UpgradeState) -> LogOutput:
@@ -202,24 +202,24 @@ def _restore_log_pipe_and_sink(config: Config, upgrade_state: UpgradeState) -> L
     )
 
 
-def _restore_ipc_mailbox(upgrade_state: UpgradeState, name: str) -> Mailbox | None:
+def _restore_ipc_mailbox(upgrade_state: UpgradeState, name: str) -> IpcMailbox | None:
     if name not in upgrade_state.files:
         return None
-    return Mailbox.from_inherited_fds(
+    return IpcMailbox.from_inherited_fds(
         (upgrade_state.files[name], *upgrade_state.eventfds[name]), name
     )
 
 
 def _restore_tcp_listeners_and_tables(
     config: Config, upgrade_state: UpgradeState
-) -> SharedStreamTransportResources | None:
+) -> StreamListenersAndQueues | None:
     """Take over the previous version's listeners and shared tables for TCP, TLS and WebSocket.
 
     If the previous version had none, create them from the configuration.
     """
     if not upgrade_state.streams:
-        return SharedStreamTransportResources.open(config)
-    return SharedStreamTransportResources.from_descriptors(
+        return StreamListenersAndQueues.open(config)
+    return StreamListenersAndQueues.from_descriptors(
         config,
         upgrade_state.streams,
         upgrade_state.files,
@@ -274,7 +274,7 @@ def _restore_worker_generation(
     return WorkerGeneration(**{**dict(saved), "endpoints": endpoints}, slots=child_slots)
 
 
-def _restore_child_slot(saved: SavedChild, spec: ChildProcessSpec) -> ChildProcessSlot:
+def _restore_child_slot(saved: SavedChildProcessState, spec: ChildProcessSpec) -> ChildProcessSlot:
     fields = {**dict(saved), "failures": deque(saved.failures, maxlen=64)}
     del fields["role"]
     return ChildProcessSlot(spec, **fields)

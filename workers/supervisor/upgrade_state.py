@@ -32,7 +32,7 @@ _MAX_STATE_BYTES: Final = 64 << 20
 COUNTER_NAMES_IN_V0_1: Final = counters.COUNTER_NAMES[:163]
 
 
-class UpgradeStateModel(BaseModel):
+class UpgradeStateBase(BaseModel):
     """Base class for the parts of the upgrade state.
 
     A field's alias is its name in the JSON that released versions read and write.
@@ -48,7 +48,7 @@ class UpgradeStateModel(BaseModel):
     )
 
 
-class ServerCommandLine(UpgradeStateModel):
+class ServerCommandLine(UpgradeStateBase):
     """The command line that starts one installed version of sipherd, with its PYTHONPATH and the
     version that it had when it was started. Upgrades and rollbacks exec this command.
     """
@@ -97,7 +97,7 @@ class ServerCommandLine(UpgradeStateModel):
         return " ".join([self.executable, *self.arguments])
 
 
-class SavedChild(UpgradeStateModel):
+class SavedChildProcessState(UpgradeStateBase):
     """The fields of a `ChildProcessSlot` that are handed to the new program in a live upgrade."""
 
     role: str
@@ -117,10 +117,11 @@ class SavedChild(UpgradeStateModel):
     failures: tuple[float, ...]
 
 
-class SavedWorkerGeneration(UpgradeStateModel):
+class SavedWorkerGeneration(UpgradeStateBase):
     """The fields of a `WorkerGeneration` that are handed to the new program in a live upgrade.
 
-    Its workers are the `SavedChild` entries whose `generation` equals this object's `number`.
+    Its workers are the `SavedChildProcessState` entries whose `generation` equals this object's
+    `number`.
     """
 
     number: int
@@ -130,18 +131,18 @@ class SavedWorkerGeneration(UpgradeStateModel):
     version: int
 
 
-class PreviousServerVersion(UpgradeStateModel):
+class PreviousServerVersion(UpgradeStateBase):
     """The program version that ran before an upgrade and is the rollback target."""
 
     program_number: Annotated[int, Field(alias="number")]
     command: ServerCommandLine  # resolved paths, independent of later symlink changes
     # its configuration revision, in its own format
     config_revision: Annotated[str, Field(alias="edition", repr=False)]
-    # descriptor of its `SharedConfigReloadState`, which its children poll
+    # descriptor of its `ConfigReloadCoordinator`, which its children poll
     config_reload_state_fd: Annotated[int, Field(alias="area")]
 
 
-class UpgradeState(UpgradeStateModel):
+class UpgradeState(UpgradeStateBase):
     """All state handed from one program version to the next in a live upgrade."""
 
     format_version: Annotated[int, Field(alias="form")]
@@ -164,7 +165,7 @@ class UpgradeState(UpgradeStateModel):
     sockets: dict[str, tuple[int, ...]]
     eventfds: Annotated[dict[str, tuple[int, ...]], Field(alias="events")]
     pipes: dict[str, tuple[int, int]]
-    children: tuple[SavedChild, ...]
+    children: tuple[SavedChildProcessState, ...]
     generations: tuple[SavedWorkerGeneration, ...]  # the serving one is last
     log_backlog: Annotated[str, Field(alias="backlog")]  # unwritten log lines
     streams: dict[str, int] = Field(default_factory=dict)  # stream listeners' descriptors

@@ -36,20 +36,25 @@ class ValidationProcess:
         self._exit_status: ProcessExit | None = None
 
     def run(
-        self, validate: Callable[[int], int], timeout_s: float, idle_priority_s: float = 0.0
+        self,
+        validate: Callable[[int], int],
+        timeout_s: float,
+        max_time_at_idle_priority_s: float = 0.0,
     ) -> ReloadOrUpgradeSteps[tuple[ProcessExit, list[str]]]:
         """Run `validate` in a forked process; return its exit status and the lines it wrote.
 
         `validate` receives the file descriptor to which it writes those lines. If the process is
-        still running after `idle_priority_s`, it is raised from idle to normal priority. After
-        `timeout_s` it is killed and `SipherdError` is raised.
+        still running after `max_time_at_idle_priority_s`, it is raised from idle to normal
+        priority. After `timeout_s` it is killed and `SipherdError` is raised.
         """
         output_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             self._fork(validate, write_fd)
-            if idle_priority_s and not (yield WaitCondition(self._has_exited, idle_priority_s)):
+            if max_time_at_idle_priority_s and not (
+                yield WaitCondition(self._has_exited, max_time_at_idle_priority_s)
+            ):
                 self.system_calls.restore_normal_priority(self._pid)
-            if not (yield WaitCondition(self._has_exited, timeout_s - idle_priority_s)):
+            if not (yield WaitCondition(self._has_exited, timeout_s - max_time_at_idle_priority_s)):
                 self.kill()
                 yield WaitCondition(self._has_exited)
                 raise SipherdError(f"validation timed out after {timeout_s:.0f} s")

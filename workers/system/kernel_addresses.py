@@ -62,7 +62,7 @@ class LocalAddressTable:
     def start_netlink_dump(self) -> None:
         """Clear the table and prepare to fetch all interfaces and addresses from the kernel again.
 
-        The caller must then send the netlink request that `build_dump_request()` returns.
+        The caller must then send the netlink request that `build_netlink_dump_request()` returns.
         """
         self._link_state_by_interface.clear()
         self._addresses_by_interface.clear()
@@ -71,14 +71,14 @@ class LocalAddressTable:
         self._is_dump_interrupted = self.has_netlink_dump_failed = False
 
     @property
-    def has_all_addresses(self) -> bool:
+    def is_initial_netlink_dump_complete(self) -> bool:
         """True once the kernel has sent its full list of interfaces and addresses.
 
         Until then, addresses may be missing from the table.
         """
         return self._netlink_sequence_number > 0 and not self._pending_netlink_dumps
 
-    def build_dump_request(self) -> bytes:
+    def build_netlink_dump_request(self) -> bytes:
         """Build the next netlink request for the kernel's list of interfaces or addresses."""
         body = _IFINFOMSG.pack(0, 0, 0, 0, 0, 0)
         length = _NLMSGHDR.size + len(body)
@@ -115,7 +115,7 @@ class LocalAddressTable:
         """Update the table from one netlink datagram.
 
         Return True if a kernel listing has ended and another is needed. The request from
-        `build_dump_request()` must then be sent to the kernel.
+        `build_netlink_dump_request()` must then be sent to the kernel.
         """
         has_more = False
         offset = 0
@@ -232,7 +232,7 @@ class NetlinkAddressWatcher:
             if flags & socket.MSG_TRUNC:
                 self._request_dump()
             elif self.table.feed_netlink_datagram(data):
-                self._socket.send(self.table.build_dump_request())
+                self._socket.send(self.table.build_netlink_dump_request())
 
     def read_until_all_addresses_known(self) -> None:
         """Read netlink messages until the table has all local addresses. This does not take long,
@@ -240,7 +240,7 @@ class NetlinkAddressWatcher:
         """
         for _ in range(_MAX_NETLINK_MESSAGES_PER_READ):
             self.read_pending_messages()
-            if self.table.has_all_addresses:
+            if self.table.is_initial_netlink_dump_complete:
                 return
 
     def _receive(self) -> tuple[bytes, int, int]:
@@ -261,7 +261,7 @@ class NetlinkAddressWatcher:
                 if error.errno != errno.ENOBUFS:
                     raise
         self.table.start_netlink_dump()
-        self._socket.send(self.table.build_dump_request())
+        self._socket.send(self.table.build_netlink_dump_request())
 
     def close(self) -> None:
         """Close the netlink socket."""

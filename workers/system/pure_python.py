@@ -24,7 +24,7 @@ MODULE_PROVING_BUILD_IS_COMPLETE: Final = "proxy.sip.message"
 SOURCE_ROOT_DIRECTORY: Final = Path(__file__).resolve().parents[2]
 
 
-class SourceOnlyFinder:
+class PurePythonImportFinder:
     """Import finder that loads sipherd's modules from source even if a compiled one exists."""
 
     def find_spec(
@@ -50,7 +50,7 @@ def is_compiled() -> bool:
 def select_compiled_or_source() -> None:
     """Import only Python sources unless all compiled modules are present."""
     if not is_compiled():
-        sys.meta_path.insert(0, SourceOnlyFinder())
+        sys.meta_path.insert(0, PurePythonImportFinder())
 
 
 def unset_pure_python_env_var() -> None:

@@ -17,14 +17,14 @@ LAST_RELEASE_COMMIT: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"
 _SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
 
 
-def git_clone_version(clone: Path) -> str:
+def version_of_git_checkout(checkout_dir: Path) -> str:
     """Return a git clone's version, such as 0.2.0.dev214+g3fcbb6ca, or "" if it is no clone.
 
     The number counts commits since the last release; it is 0 if a shallow clone lacks that commit.
     """
-    if not (clone / ".git").exists():
+    if not (checkout_dir / ".git").exists():
         return ""
-    git = ["git", "-c", "safe.directory=*", "-C", str(clone), "rev-list", "--abbrev-commit"]
+    git = ["git", "-c", "safe.directory=*", "-C", str(checkout_dir), "rev-list", "--abbrev-commit"]
     for commits in (f"{LAST_RELEASE_COMMIT}..HEAD", "--max-count=1 HEAD"):
         command = [*git, "--abbrev=8", *commits.split()]
         try:
@@ -45,7 +45,7 @@ def _installed_package_version() -> str:
         return "not installed"
 
 
-VERSION: Final = git_clone_version(_SOURCE_ROOT) or _installed_package_version()
+VERSION: Final = version_of_git_checkout(_SOURCE_ROOT) or _installed_package_version()
 INSTALLATION_DIRECTORY: Final = (
     sys.prefix if _SOURCE_ROOT.is_relative_to(sys.prefix) else str(_SOURCE_ROOT)
 )

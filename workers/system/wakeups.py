@@ -9,22 +9,22 @@ from __future__ import annotations
 import os
 import select
 
-from proxy.shm.changes import TableChangeRing
-from proxy.shm.inbox import Inbox
+from proxy.shm.changes import ChangeLogRingBuffer
+from proxy.shm.inbox import InterProcessQueue
 
 
-class ChangeReaderWaker:
+class ChangeLogNotifier:
     """Wakes the processes that follow the change ring, the shared log of table writes.
 
     Each of these readers sleeps on an eventfd of its own.
     """
 
-    def __init__(self, change_ring: TableChangeRing, reader_eventfds: list[int]) -> None:
+    def __init__(self, change_ring: ChangeLogRingBuffer, reader_eventfds: list[int]) -> None:
         self.change_ring = change_ring
         self.reader_eventfds = reader_eventfds
         self.write_position_at_last_wakeup = 0  # change ring position at the last wake-up
 
-    def wake(self) -> None:
+    def wake_readers(self) -> None:
         """Wake the processes that are waiting for new entries in the shared log of table writes
         (the change ring).
 
@@ -61,18 +61,19 @@ class EventfdWakeupListener:
         self._poll.poll(0)
 
 
-def wake_inbox_owner(inbox: Inbox, eventfd: int) -> None:
-    """Wake the process that reads an inbox, if it is asleep; call this after `Inbox.push`.
+def wake_inbox_owner(inbox: InterProcessQueue, eventfd: int) -> None:
+    """Wake the process that reads an inbox, if it is asleep; call this after
+    `InterProcessQueue.push`.
 
     The process is woken once, however many messages arrive before it runs.
     """
-    request_id = inbox.wakeup_request_id()
+    request_id = inbox.pending_wakeup_id()
     if request_id:
         signal_eventfd(eventfd)
-        inbox.mark_wakeup_sent(request_id)
+        inbox.mark_reader_as_woken(request_id)
 
 
-def wake_inbox_owners(inboxes: dict[int, Inbox], eventfds: list[int]) -> None:
+def wake_inbox_owners(inboxes: dict[int, InterProcessQueue], eventfds: list[int]) -> None:
     """Wake the processes to which a batch of messages has been pushed.
 
     `inboxes` maps the index of each such process to its inbox, and is cleared afterwards.

@@ -10,9 +10,9 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
-    SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_opener,
+    TableSetupContext,
+    make_reopen_function_for_upgrade,
 )
 
 _CLUSTER_STATE_FILE: Final = "cluster.state"
@@ -21,7 +21,7 @@ _CLUSTER_STATUS_FILE: Final = "cluster.status"
 CLUSTER_STATUS_BYTES: Final = 1 << 20
 
 
-def _create_tag_and_sync_state_file(context: SharedFileOpenContext) -> SharedClusterState | None:
+def _create_tag_and_sync_state_file(context: TableSetupContext) -> SharedClusterState | None:
     """Create the shared file that holds this node's sharing tag states and replication sync state.
 
     All sharing tags start as backup. Return None if clustering is off.
@@ -37,18 +37,18 @@ def _create_tag_and_sync_state_file(context: SharedFileOpenContext) -> SharedClu
     )
 
 
-def inherit_cluster_state(arena: Arena, config: Config) -> SharedClusterState:
+def reopen_cluster_state_after_upgrade(arena: Arena, config: Config) -> SharedClusterState:
     """Open the running server's shared cluster state during an in-place upgrade.
 
     `arena` is the inherited memory mapping of its file.
     """
     cluster = config.cluster
-    return SharedClusterState.from_arena(
+    return SharedClusterState.from_shared_memory(
         arena, config.node.id, cluster.sharing_tag_names, cluster.cluster_ids
     )
 
 
-def _create_status_report_file(context: SharedFileOpenContext) -> SharedByteString | None:
+def _create_status_report_file(context: TableSetupContext) -> SharedByteString | None:
     """Create the shared file for the clusterer's status report; None if clustering is off."""
     if not context.config.cluster.is_clustering_enabled:
         return None
@@ -59,12 +59,15 @@ def _create_status_report_file(context: SharedFileOpenContext) -> SharedByteStri
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        "cluster_state", _CLUSTER_STATE_FILE, _create_tag_and_sync_state_file, inherit_cluster_state
+        "cluster_state",
+        _CLUSTER_STATE_FILE,
+        _create_tag_and_sync_state_file,
+        reopen_cluster_state_after_upgrade,
     ),
     SharedFileSpec(
         "cluster_status",
         _CLUSTER_STATUS_FILE,
         _create_status_report_file,
-        make_inherited_table_opener(SharedByteString),
+        make_reopen_function_for_upgrade(SharedByteString),
     ),
 )

@@ -16,21 +16,21 @@ from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_counter_increment, read_dialog_id
+from proxy.dialog.record import packed_early_and_active_count, read_dialog_id
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord, TableFull
 from proxy.limits.bounds import MAX_GATEWAYS, MAX_PROFILES_PER_DIALOG
 from proxy.shm import table_ids
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from workers.settings.cluster_rules import clusters_sharing_profile_counts, gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.file_specs import (
-    SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_opener,
+    TableSetupContext,
+    make_reopen_function_for_upgrade,
 )
 from workers.tables.persistent import open_persistent_table
 
@@ -51,7 +51,7 @@ def make_dialog_timer_settings(settings: DialogSettings) -> DialogTimerSettings:
     )
 
 
-def _open_dialogs(context: SharedFileOpenContext) -> DialogTable | None:
+def _open_dialogs(context: TableSetupContext) -> DialogTable | None:
     """Open the persistent dialog table; return None if dialog tracking is disabled."""
     settings = context.config.dialog
     if not settings.enabled:
@@ -60,7 +60,7 @@ def _open_dialogs(context: SharedFileOpenContext) -> DialogTable | None:
         context, _DIALOGS_FILE, DialogTable, settings.capacity, _dialog_count_increment
     )
     table.arena.cache_as_single_pages()
-    table.begin_dialog_id_epoch(int(time.time()))
+    table.reseed_dialog_id_generator(int(time.time()))
     table.set_opensips_hash_size(opensips_hash_size(settings))
     SteadyClock(table).start(wall_ms(), monotonic_ms())
     return table
@@ -77,10 +77,10 @@ def _dialog_count_increment(payload: bytes) -> int:
     Both contributions are packed into one integer, because the dialog table keeps a single running
     total over its records.
     """
-    return dialog_counter_increment(payload[STATE_OFFSET])
+    return packed_early_and_active_count(payload[STATE_OFFSET])
 
 
-def _create_dialog_profile_table(context: SharedFileOpenContext) -> ProfileTable | None:
+def _create_dialog_profile_table(context: TableSetupContext) -> DialogProfileTable | None:
     """Create the shared table of dialog profile counts and fill it from the stored dialogs.
 
     Return None if dialog tracking is disabled.
@@ -100,11 +100,11 @@ def _create_dialog_profile_table(context: SharedFileOpenContext) -> ProfileTable
     )
     uses_quotas = gateway_quota_cluster_id(config) > 0
     profiles_per_call += uses_quotas
-    profiles = ProfileTable.create(
+    profiles = DialogProfileTable.create(
         None,
         MAX_GATEWAYS * (1 + uses_quotas) + value_profile_count * capacity * 3 // 2,
         profiles_per_call * capacity * 2,
-        seed=secrets.randbits(63),
+        hash_seed=secrets.randbits(63),
     )
     configured_profiles = DialogProfiles(profiles, settings.profiles, settings.profiles_no_value)
     membership_count = _rebuild_dialog_profiles(profiles, configured_profiles, table)
@@ -114,7 +114,7 @@ def _create_dialog_profile_table(context: SharedFileOpenContext) -> ProfileTable
 
 
 def _rebuild_dialog_profiles(
-    profiles: ProfileTable, configured_profiles: DialogProfiles, table: DialogTable
+    profiles: DialogProfileTable, configured_profiles: DialogProfiles, table: DialogTable
 ) -> int:
     """Add every live dialog to its profiles; return the number of memberships."""
     membership_count, now = 0, int(time.time())
@@ -136,24 +136,26 @@ def _rebuild_dialog_profiles(
 
 
 def add_dialog_to_profiles(
-    profiles: ProfileTable,
+    profile_table: DialogProfileTable,
     configured_profiles: DialogProfiles,
     record: DialogRecord,
-    did: bytes,
-    hash32: int,
+    dialog_id: bytes,
+    dialog_key_hash: int,
     now: int,
 ) -> int:
     """Count a dialog in each dialog profile that its record lists; return the number of profiles.
 
     A dialog is never counted twice in a profile. Profiles that are not in `configured_profiles` are
-    skipped. `did` is the dialog ID, and `hash32` is the hash of the dialog's key in the dialog
-    table.
+    skipped. `dialog_id` is the dialog ID, and `dialog_key_hash` is the hash of the dialog's key in
+    the dialog table.
     """
     membership_count = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():
         if configured_profiles.takes_value_by_profile_name.get(name) == (len(value) > 0):
             try:
-                profiles.add_dialog_within_limit(name + b"\0" + value, did, hash32, 0, now, True)
+                profile_table.add_dialog_within_limit(
+                    name + b"\0" + value, dialog_id, dialog_key_hash, 0, now, True
+                )
             except TableFull:
                 continue
             membership_count += 1
@@ -162,7 +164,7 @@ def add_dialog_to_profiles(
 
 SHARED_FILE_SPECS: Final = (
     SharedFileSpec(
-        *("dialogs", _DIALOGS_FILE, _open_dialogs, make_inherited_table_opener(DialogTable)),
+        *("dialogs", _DIALOGS_FILE, _open_dialogs, make_reopen_function_for_upgrade(DialogTable)),
         is_persistent=True,
         table_id_in_change_log=table_ids.DIALOGS_TABLE_ID,
     ),
@@ -170,6 +172,6 @@ SHARED_FILE_SPECS: Final = (
         "dialog_profiles",
         _DIALOG_PROFILES_FILE,
         _create_dialog_profile_table,
-        make_inherited_table_opener(ProfileTable),
+        make_reopen_function_for_upgrade(DialogProfileTable),
     ),
 )

@@ -14,7 +14,7 @@ from workers.tables.runtime_dir import read_boot_id
 
 
 @dataclass(frozen=True, slots=True)
-class SharedFileOpenContext:
+class TableSetupContext:
     """The inputs for opening a node's shared-memory files: the runtime directory, the
     configuration, the log and the tables that have already been opened.
     """
@@ -43,31 +43,31 @@ class SharedFileSpec:
 
     shared_tables_field_name: str  # field name in `SharedTables`
     file_name: str
-    startup_opener: Callable[[SharedFileOpenContext], Any]
+    startup_opener: Callable[[TableSetupContext], Any]
     upgrade_opener: Callable[[Arena, Config], Any]
     is_persistent: bool = False  # survives a server restart
     # table ID in the change ring, for storage and replication; 0: none
     table_id_in_change_log: int = 0
 
 
-def declare_transient_file(
-    tables_attribute: str, file_name: str, table_class: Any, *size: int
+def make_non_persistent_file_spec(
+    shared_tables_field: str, file_name: str, table_class: Any, *size: int
 ) -> SharedFileSpec:
     """Return the `SharedFileSpec` for a shared-memory file of fixed size that is recreated at every
     start. The file is opened as a `table_class` object and stored in the `SharedTables` field named
-    `tables_attribute`.
+    `shared_tables_field`.
     """
     return SharedFileSpec(
-        tables_attribute,
+        shared_tables_field,
         file_name,
         lambda context: table_class.create(context.delete_old_file_and_get_path(file_name), *size),
-        make_inherited_table_opener(table_class),
+        make_reopen_function_for_upgrade(table_class),
     )
 
 
-def make_inherited_table_opener(table_class: Any) -> Callable[[Arena, Config], Any]:
+def make_reopen_function_for_upgrade(table_class: Any) -> Callable[[Arena, Config], Any]:
     """Return a function that opens a table of class `table_class` during an in-place upgrade.
 
     The function takes the memory mapping inherited from the running server and does not modify it.
     """
-    return lambda arena, _: table_class.from_arena(arena)
+    return lambda arena, _: table_class.from_shared_memory(arena)

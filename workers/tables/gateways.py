@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.cluster.merge import extract_record_payload
+from proxy.cluster.merge import strip_version_header
 from proxy.limits import bounds
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.gateway_table import GatewayTable
-from workers.tables.file_specs import declare_transient_file
+from workers.tables.file_specs import make_non_persistent_file_spec
 from workers.tables.persistent import make_persistent_file_spec
 
 
@@ -21,7 +21,7 @@ def _one_unless_gateway_state_deleted(body: bytes) -> int:
     """Return how many gateway states a stored record counts as: 1, or 0 if it only marks a
     deletion.
     """
-    return int(extract_record_payload(body) is not None)
+    return int(strip_version_header(body) is not None)
 
 
 SHARED_FILE_SPECS: Final = (
@@ -34,5 +34,5 @@ SHARED_FILE_SPECS: Final = (
         ),
         *(_one_unless_gateway_state_deleted, table_ids.GATEWAY_STATES_TABLE_ID),
     ),
-    declare_transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
+    make_non_persistent_file_spec("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
 )

@@ -13,18 +13,18 @@ from typing import Any
 from proxy.errors import ShmError
 from proxy.limits import measures
 from proxy.shm.arena import Arena
-from proxy.shm.draining_calls import DrainingWorkerCalls
-from proxy.shm.inbox import Inbox
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
-from workers.tables.file_specs import SharedFileOpenContext, SharedFileSpec
+from workers.tables.file_specs import SharedFileSpec, TableSetupContext
 from workers.tables.script_tables import script_table_file_name
 from workers.tables.shared_files import (
     SHARED_FILE_SPECS,
     SharedTables,
     draining_calls_file_name,
     inbox_file_name,
-    open_tables_from_specs,
+    open_all_shared_tables,
 )
 
 
@@ -61,7 +61,7 @@ def _counters_file_name(file_index: int) -> str:
     return f"processes-{file_index}.table"
 
 
-def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> SharedTables:
+def inherit_tables(fds: Mapping[str, int], context: TableSetupContext) -> SharedTables:
     """Open the shared tables of the running server during an in-place upgrade.
 
     `fds` maps file names to the inherited file descriptors. Raise ShmError if a file's layout
@@ -81,21 +81,23 @@ def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> Sh
             )
         return file.startup_opener(context)
 
-    tables = open_tables_from_specs(context, table_in)
+    tables = open_all_shared_tables(context, table_in)
     for index in range(MAX_WORKER_SLOTS):
         if inbox_file_name(index) in fds and draining_calls_file_name(index) in fds:
-            tables.inboxes[index] = inherit_file(inbox_file_name(index), Inbox.from_arena)
+            tables.inboxes[index] = inherit_file(
+                inbox_file_name(index), InterProcessQueue.from_shared_memory
+            )
             tables.calls_of_draining_workers[index] = inherit_file(
-                draining_calls_file_name(index), DrainingWorkerCalls.from_arena
+                draining_calls_file_name(index), CallIdsOfDrainingWorker.from_shared_memory
             )
     last_table = tables.process_table
     for number in count(2):
         name, missing = (
             _counters_file_name(number),
-            measures.SHM_COLUMNS_FOR_ALL_METRICS - tables.process_table.counter_count_in_all_files,
+            measures.SHM_COLUMNS_FOR_ALL_METRICS - tables.process_table.counters_per_process,
         )
         if name in fds:
-            last_table.extra_counters_table = inherit_file(name, ProcessTable.from_arena)
+            last_table.extra_counters_table = inherit_file(name, ProcessTable.from_shared_memory)
         elif missing > 0:
             last_table.extra_counters_table = ProcessTable.create(
                 context.delete_old_file_and_get_path(name), tables.process_table.row_count, missing

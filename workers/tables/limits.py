@@ -9,14 +9,14 @@ from proxy.limits.algorithms import rate_limit_algorithm_id
 from proxy.limits.pid_controller import PidGains
 from proxy.shm import rate_limit_admin
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import RateLimitTable
 from workers.settings.limits import RatelimitSettings
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
-    SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_opener,
+    TableSetupContext,
+    make_reopen_function_for_upgrade,
 )
 
 _RATE_LIMIT_TABLE_FILE: Final = "limits.table"
@@ -25,26 +25,26 @@ _FLOOD_SOURCE_TABLE_FILE: Final = "sources.table"
 _UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
 
 
-def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
+def _open_rate_limit_table(context: TableSetupContext) -> RateLimitTable:
     """Create the shared table of rate limit counters, with an entry for each named limit (pipe) in
     `[ratelimit]`.
     """
     settings = context.config.ratelimit
     path, timing = (
         context.delete_old_file_and_get_path(_RATE_LIMIT_TABLE_FILE),
-        build_rate_limit_timing(settings),
+        build_rate_limit_intervals(settings),
     )
     pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
     rate_limit_admin.set_pid_controller_gains(pipes, PidGains())
-    create_configured_rate_limit_pipes(pipes, context.config)
+    create_configured_rate_limiters(pipes, context.config)
     return pipes
 
 
-def build_rate_limit_timing(settings: RatelimitSettings) -> RateLimitTiming:
+def build_rate_limit_intervals(settings: RatelimitSettings) -> RateLimitIntervals:
     """Build the timing parameters of the rate limits, in milliseconds, from the `[ratelimit]`
     settings.
     """
-    return RateLimitTiming(
+    return RateLimitIntervals(
         counting_interval_ms=settings.timer_interval * 1_000,
         window_size_ms=settings.window_size * 1_000,
         time_slot_length_ms=settings.slot_period,
@@ -53,15 +53,17 @@ def build_rate_limit_timing(settings: RatelimitSettings) -> RateLimitTiming:
     )
 
 
-def create_configured_rate_limit_pipes(pipes: RateLimitTable, config: Config) -> None:
+def create_configured_rate_limiters(rate_limiters: RateLimitTable, config: Config) -> None:
     """Create the rate limits (pipes) that `[ratelimit]` declares."""
     settings = config.ratelimit
     for pipe in settings.pipes:
         algorithm = rate_limit_algorithm_id(pipe.algorithm or settings.default_algorithm)
-        rate_limit_admin.declare_pipe(pipes, pipe.name.encode(), pipe.limit, algorithm, 0)
+        rate_limit_admin.create_configured_rate_limiter(
+            rate_limiters, pipe.name.encode(), pipe.limit, algorithm, 0
+        )
 
 
-def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable | None:
+def _open_flood_source_table(context: TableSetupContext) -> FloodSourceTable | None:
     """Create the shared table in which flood protection counts datagrams per source IP address.
 
     Return None if the `[flood]` settings never ban an address.
@@ -85,12 +87,12 @@ SHARED_FILE_SPECS: Final = (
         "rate_limits",
         _RATE_LIMIT_TABLE_FILE,
         _open_rate_limit_table,
-        make_inherited_table_opener(RateLimitTable),
+        make_reopen_function_for_upgrade(RateLimitTable),
     ),
     SharedFileSpec(
         "flood_sources",
         _FLOOD_SOURCE_TABLE_FILE,
         _open_flood_source_table,
-        make_inherited_table_opener(FloodSourceTable),
+        make_reopen_function_for_upgrade(FloodSourceTable),
     ),
 )

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.registrar.record import binding_count, binding_count_for_statistics
+from proxy.registrar.record import binding_count, count_bindings_without_tombstones
 from proxy.shm import table_ids
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
@@ -22,10 +22,10 @@ _PRIVATE_LOCATION_TABLE_CAPACITY: Final = 4_096
 
 def _count_contacts(payload: bytes) -> int:
     """Return the number of registered contacts in the serialized record of an AoR."""
-    return binding_count_for_statistics(payload, binding_count(payload))
+    return count_bindings_without_tombstones(payload, binding_count(payload))
 
 
-def create_private_location_table(config: Config, name: str) -> LocationTable:
+def create_process_local_location_table(config: Config, name: str) -> LocationTable:
     """Create a small location table that only this process uses, for bindings read from a database.
 
     `name` is the name of its file, which is unlinked at once.

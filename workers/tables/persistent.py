@@ -12,12 +12,12 @@ from typing import Final, TypeVar
 from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.record_loss import copy_record_loss_state, init_no_records_lost_since
+from proxy.shm.table_integrity import copy_integrity_metadata, init_intact_since_timestamp
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
-    SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_opener,
+    TableSetupContext,
+    make_reopen_function_for_upgrade,
 )
 
 _MAX_QUARANTINED_FILES: Final = 3
@@ -28,73 +28,75 @@ UnitsPerRecordFunction = Callable[[bytes], int]  # returns the units that a reco
 
 
 def make_persistent_file_spec(
-    tables_attribute: str,
+    shared_tables_field: str,
     file_name: str,
     table_class: type[TableType],
     capacity: int | Callable[[Config], int],
-    units_per_record: UnitsPerRecordFunction,
+    count_items_in_record: UnitsPerRecordFunction,
     change_table_id: int,
 ) -> SharedFileSpec:
     """Declare a shared-memory table whose file survives a restart.
 
     Args:
-        tables_attribute: The `SharedTables` field that will hold the opened table.
+        shared_tables_field: The `SharedTables` field that will hold the opened table.
         file_name: The file's name in the runtime directory.
         table_class: The class as which the file is opened.
         capacity: The number of records, or a function that reads it from the configuration. With 0
             the table is not opened.
-        units_per_record: Returns what a record adds to the table's running total, such as its
+        count_items_in_record: Returns what a record adds to the table's running total, such as its
             number of contacts.
         change_table_id: The table's ID in the shared log of table writes.
     """
 
-    def open_table(context: SharedFileOpenContext) -> TableType | None:
+    def open_table(context: TableSetupContext) -> TableType | None:
         table_capacity = capacity if isinstance(capacity, int) else capacity(context.config)
         return (
-            open_persistent_table(context, file_name, table_class, table_capacity, units_per_record)
+            open_persistent_table(
+                context, file_name, table_class, table_capacity, count_items_in_record
+            )
             if table_capacity
             else None
         )
 
     return SharedFileSpec(
-        tables_attribute,
+        shared_tables_field,
         file_name,
         open_table,
-        make_inherited_table_opener(table_class),
+        make_reopen_function_for_upgrade(table_class),
         is_persistent=True,
         table_id_in_change_log=change_table_id,
     )
 
 
 def open_persistent_table(
-    context: SharedFileOpenContext,
+    context: TableSetupContext,
     name: str,
     table_class: type[TableType],
     capacity: int,
-    units_per_record: UnitsPerRecordFunction,
+    count_items_in_record: UnitsPerRecordFunction,
 ) -> TableType:
     """Open or create a shared table that survives a server restart.
 
     The table stores the time since which it has lost no records. An intact file keeps that time,
-    and a new or damaged file gets the current time. `units_per_record` returns what a record adds
-    to the table's running total.
+    and a new or damaged file gets the current time. `count_items_in_record` returns what a record
+    adds to the table's running total.
     """
-    table = open_and_resize_table(context, name, table_class, capacity, units_per_record)
-    init_no_records_lost_since(table, time.time())
+    table = open_and_resize_table(context, name, table_class, capacity, count_items_in_record)
+    init_intact_since_timestamp(table, time.time())
     return table
 
 
 def open_and_resize_table(
-    context: SharedFileOpenContext,
+    context: TableSetupContext,
     name: str,
     table_class: type[TableType],
     capacity: int,
-    units_per_record: UnitsPerRecordFunction,
+    count_items_in_record: UnitsPerRecordFunction,
 ) -> TableType:
     """Open or create a persistent table, and resize it to `capacity` records.
 
-    The table keeps its size if its records would not fit. `units_per_record` returns what a record
-    adds to the table's running total, such as its number of contacts.
+    The table keeps its size if its records would not fit. `count_items_in_record` returns what a
+    record adds to the table's running total, such as its number of contacts.
     """
     path, log = context.directory / name, context.log
     table = attach_existing_file(
@@ -116,14 +118,16 @@ def open_and_resize_table(
     try:
         for records in iter_batches(table.scan, _RECORDS_PER_COPY_BATCH):
             for key, payload in records:
-                resized.commit(key, 0, payload, table.expires_at(key), units_per_record(payload))
+                resized.commit(
+                    key, 0, payload, table.expires_at(key), count_items_in_record(payload)
+                )
     except TableFull:
         resized.close()
         new_path.unlink()
         reason, record_count = "the records are too large", table.count
         log.warning("table not resized", reason=reason, file=path, have=record_count, want=capacity)
         return table
-    copy_record_loss_state(table, resized)
+    copy_integrity_metadata(table, resized)
     log.info("table resized", file=path, records=resized.count, capacity=capacity)
     table.close()
     new_path.rename(path)
@@ -131,7 +135,7 @@ def open_and_resize_table(
 
 
 def create_table_file(
-    context: SharedFileOpenContext, table_class: type[TableType], capacity: int, path: str
+    context: TableSetupContext, table_class: type[TableType], capacity: int, path: str
 ) -> TableType:
     """Create the shared-memory file `path` for an empty hash table of `table_class` with room for
     `capacity` records. The table gets a random hash seed.

@@ -12,11 +12,11 @@ from typing import Final
 from proxy.limits.bounds import MAX_BANNED_ADDRESSES
 from proxy.limits.source_keys import TrustedNetworks
 from proxy.script_tables.bans import apply_ban_record
-from proxy.script_tables.table import decode_or_empty_record
+from proxy.script_tables.table import decode_record_or_default
 from proxy.shm import table_ids
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from workers.settings.sections import Config
 from workers.tables.file_specs import SharedFileSpec
 from workers.tables.persistent import make_persistent_file_spec
@@ -37,7 +37,7 @@ def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
         make_persistent_file_spec(
             name,
             script_table_file_name(name),
-            ScriptRecordStore,
+            SharedKeyValueStore,
             item,
             _count_unless_tombstone,
             table_ids.SCRIPT_TABLES_TABLE_ID,
@@ -52,21 +52,23 @@ def script_table_file_name(name: str) -> str:
 
 
 def restore_bans(
-    config: Config, scripts: dict[str, ScriptRecordStore], sources: FloodSourceTable | None
+    config: Config,
+    script_tables: dict[str, SharedKeyValueStore],
+    source_table: FloodSourceTable | None,
 ) -> None:
     """Restore the source address bans that were in effect when the server stopped. They are copied
-    from the persistent bans table in `scripts` to `sources`, the table that flood protection
-    checks.
+    from the persistent bans table in `script_tables` to `source_table`, the table that flood
+    protection checks.
     """
-    if sources is None:
+    if source_table is None:
         return
     trusted = TrustedNetworks(config.flood.trusted)
-    for records in iter_batches(scripts[BANS_TABLE_NAME].scan, RECORDS_PER_TABLE_SCAN_BATCH):
+    for records in iter_batches(script_tables[BANS_TABLE_NAME].scan, RECORDS_PER_TABLE_SCAN_BATCH):
         for name, body in records:
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000
-            apply_ban_record(sources, trusted, name, body, *times)
+            apply_ban_record(source_table, trusted, name, body, *times)
 
 
 def _count_unless_tombstone(body: bytes) -> int:
     """Return 1 if a stored script record has a value, or 0 if it is a tombstone."""
-    return int(len(decode_or_empty_record(body).node_values) > 0)
+    return int(len(decode_record_or_default(body).node_values) > 0)

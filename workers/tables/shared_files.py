@@ -19,25 +19,25 @@ from typing import Any, Final
 from proxy.errors import ShmError
 from proxy.limits import measures
 from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_POLICY_METRICS
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
+from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.draining_calls import DrainingWorkerCalls
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.rate_limit_table import RateLimitTable
-from proxy.shm.script_records import ScriptRecordStore
-from proxy.shm.shards import ShardTable
+from proxy.shm.script_records import SharedKeyValueStore
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerTable
 from workers.runtime.log_levels import MAX_PROCESS_TABLE_ROWS
 from workers.runtime.logs import Log
@@ -52,10 +52,10 @@ from workers.tables import (
     users,
 )
 from workers.tables.file_specs import (
-    SharedFileOpenContext,
     SharedFileSpec,
-    declare_transient_file,
-    make_inherited_table_opener,
+    TableSetupContext,
+    make_non_persistent_file_spec,
+    make_reopen_function_for_upgrade,
 )
 from workers.tables.script_tables import declare_script_table_files, restore_bans
 from workers.tables.users import AccessControlTables
@@ -69,7 +69,7 @@ HISTORY_EVENT_QUEUE_FILE: Final = "events.ring"
 PROCESS_TABLE_FILE: Final = "processes.table"
 
 
-def _create_child_process_table(context: SharedFileOpenContext) -> ProcessTable:
+def _create_child_process_table(context: TableSetupContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
     path = context.delete_old_file_and_get_path(PROCESS_TABLE_FILE)
     return ProcessTable.create(
@@ -77,7 +77,7 @@ def _create_child_process_table(context: SharedFileOpenContext) -> ProcessTable:
     )
 
 
-def _open_event_queue(context: SharedFileOpenContext) -> Inbox | None:
+def _open_event_queue(context: TableSetupContext) -> InterProcessQueue | None:
     """Open the shared queue of history and webhook events, keeping events from before a restart.
 
     Return None if both the history and the webhook are disabled.
@@ -85,11 +85,11 @@ def _open_event_queue(context: SharedFileOpenContext) -> Inbox | None:
     if context.config.control.history_hours == 0 and not context.config.webhook.url:
         return None
     with suppress(ShmError):
-        events = Inbox.attach(str(context.directory / HISTORY_EVENT_QUEUE_FILE))
+        events = InterProcessQueue.attach(str(context.directory / HISTORY_EVENT_QUEUE_FILE))
         if events.capacity_bytes == HISTORY_EVENT_QUEUE_BYTES:
             return events
         events.arena.close()
-    return Inbox.create(
+    return InterProcessQueue.create(
         context.delete_old_file_and_get_path(HISTORY_EVENT_QUEUE_FILE), HISTORY_EVENT_QUEUE_BYTES
     )
 
@@ -105,33 +105,39 @@ SHARED_FILE_SPECS: Final[tuple[SharedFileSpec, ...]] = (
         "process_table",
         PROCESS_TABLE_FILE,
         _create_child_process_table,
-        make_inherited_table_opener(ProcessTable),
+        make_reopen_function_for_upgrade(ProcessTable),
     ),
-    declare_transient_file("worker_table", "workers.table", WorkerTable),
-    declare_transient_file("worker_by_call_id_shard", "shards.table", ShardTable, 1),
-    declare_transient_file(
+    make_non_persistent_file_spec("worker_table", "workers.table", WorkerTable),
+    make_non_persistent_file_spec("worker_by_call_id_shard", "shards.table", CallIdToWorkerMap, 1),
+    make_non_persistent_file_spec(
         "periodic_task_runs", "runs.state", NamedSharedIntegers, 2 * MAX_PERIODIC_JOBS
     ),
-    declare_transient_file(
+    make_non_persistent_file_spec(
         "policy_counters", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS
     ),
-    declare_transient_file(
-        "change_ring", "changes.ring", TableChangeRing, CHANGE_RING_CAPACITY_UNITS
+    make_non_persistent_file_spec(
+        "change_ring", "changes.ring", ChangeLogRingBuffer, CHANGE_RING_CAPACITY_UNITS
     ),
-    declare_transient_file(
-        "storage_query_inbox", "questions.ring", Inbox, _STORAGE_QUERY_QUEUE_BYTES
+    make_non_persistent_file_spec(
+        "storage_query_inbox", "questions.ring", InterProcessQueue, _STORAGE_QUERY_QUEUE_BYTES
     ),
-    declare_transient_file("storage_status", "storage.state", SharedByteString),
-    declare_transient_file("registrations_rejected_by_db", "refusals.state", SharedByteString),
-    declare_transient_file("reload_outcome", RELOAD_STATE_FILE, SharedByteString),
-    declare_transient_file("traces", "traces.state", SharedByteString),
-    declare_transient_file("tracer_inbox", "traced.ring", Inbox, _TRACED_MESSAGE_QUEUE_BYTES),
-    declare_transient_file("hep_disabled_in_config_revision", "trace-off.state", SharedByteString),
+    make_non_persistent_file_spec("storage_status", "storage.state", SharedByteString),
+    make_non_persistent_file_spec(
+        "registrations_rejected_by_db", "refusals.state", SharedByteString
+    ),
+    make_non_persistent_file_spec("reload_outcome", RELOAD_STATE_FILE, SharedByteString),
+    make_non_persistent_file_spec("traces", "traces.state", SharedByteString),
+    make_non_persistent_file_spec(
+        "tracer_inbox", "traced.ring", InterProcessQueue, _TRACED_MESSAGE_QUEUE_BYTES
+    ),
+    make_non_persistent_file_spec(
+        "hep_disabled_in_config_revision", "trace-off.state", SharedByteString
+    ),
     SharedFileSpec(
         "history_event_inbox",
         HISTORY_EVENT_QUEUE_FILE,
         _open_event_queue,
-        make_inherited_table_opener(Inbox),
+        make_reopen_function_for_upgrade(InterProcessQueue),
         is_persistent=True,
     ),
 )
@@ -147,15 +153,17 @@ class SharedTables:
     location: LocationTable
     process_table: ProcessTable
     worker_table: WorkerTable
-    worker_by_call_id_shard: ShardTable
+    worker_by_call_id_shard: CallIdToWorkerMap
     periodic_task_runs: NamedSharedIntegers  # run state of the policy's periodic tasks
     policy_counters: NamedSharedIntegers  # the policy's custom counters
     rate_limits: RateLimitTable
     flood_sources: FloodSourceTable | None  # None: no flood guard
-    change_ring: TableChangeRing
-    storage_query_inbox: Inbox  # queries for the storage process
+    change_ring: ChangeLogRingBuffer
+    storage_query_inbox: InterProcessQueue  # queries for the storage process
     storage_status: SharedByteString  # status of the storage process
-    history_event_inbox: Inbox | None  # events for the history, which the timekeeper writes
+    history_event_inbox: (
+        InterProcessQueue | None
+    )  # events for the history, which the timekeeper writes
     registrations_rejected_by_db: SharedByteString  # registrations that the database rejected
     reload_outcome: SharedByteString  # result of the last reload
     cluster_status: SharedByteString | None  # status of the clusterer; None: no [cluster]
@@ -164,19 +172,19 @@ class SharedTables:
     gateway_states: DestinationHealthTable  # gateway states set by nodes and operators
     requests_awaiting_phones: LocationTable  # stored requests that wait for phones
     traces: SharedByteString  # the active traces
-    tracer_inbox: Inbox  # traced messages and commands for the tracer
+    tracer_inbox: InterProcessQueue  # traced messages and commands for the tracer
     # configuration revision in which a command disabled [trace] hep, if any
     hep_disabled_in_config_revision: SharedByteString
     dialogs: DialogTable | None  # None: dialog tracking is disabled
-    dialog_profiles: ProfileTable | None
+    dialog_profiles: DialogProfileTable | None
     subscriptions: LocationTable | None  # BLF subscriptions
     query_cache: QueryCacheTable | None  # database query cache; None: no database is used
-    domain_and_address_rows: SharedRowLists | None
-    dialplan_rows: SharedRowLists | None
+    domain_and_address_rows: SharedDatabaseTableCache | None
+    dialplan_rows: SharedDatabaseTableCache | None
     nonces: NonceTable | None  # None: authentication is disabled
-    inboxes: list[Inbox | None]  # per worker slot, created on first use
-    calls_of_draining_workers: list[DrainingWorkerCalls | None]
-    script_tables: dict[str, ScriptRecordStore]  # script tables by name
+    inboxes: list[InterProcessQueue | None]  # per worker slot, created on first use
+    calls_of_draining_workers: list[CallIdsOfDrainingWorker | None]
+    script_tables: dict[str, SharedKeyValueStore]  # script tables by name
 
     @property
     def access_control_tables(self) -> AccessControlTables | None:
@@ -205,28 +213,28 @@ class SharedTables:
             self.calls_of_draining_workers[worker_index],
         )
         if inbox is None or draining_calls is None:
-            self.inboxes[worker_index] = Inbox.create(
+            self.inboxes[worker_index] = InterProcessQueue.create(
                 str(directory / inbox_file_name(worker_index)), inbox_bytes
             )
-            self.calls_of_draining_workers[worker_index] = DrainingWorkerCalls.create(
+            self.calls_of_draining_workers[worker_index] = CallIdsOfDrainingWorker.create(
                 str(directory / draining_calls_file_name(worker_index))
             )
         else:
             inbox.clear()
             draining_calls.clear()
 
-    def inbox(self, worker_index: int) -> Inbox:
+    def inbox(self, worker_index: int) -> InterProcessQueue:
         """Return the inbox of a worker slot; raise ShmError if this process has not mapped it."""
         inbox = self.inboxes[worker_index]
         if inbox is None:
             raise ShmError(f"worker slot {worker_index} has never been used")
         return inbox
 
-    def close(self, clean: bool) -> None:
+    def close(self, is_clean_shutdown: bool) -> None:
         """Close the tables that survive a restart.
 
-        `clean` marks their files as cleanly closed. It must be False if a process was killed while
-        using a table, because that table may be inconsistent.
+        `is_clean_shutdown` marks their files as cleanly closed. It must be False if a process was
+        killed while using a table, because that table may be inconsistent.
         """
         persistent = (
             *(self.location, self.dialogs, self.subscriptions, self.gateway_states),
@@ -234,7 +242,7 @@ class SharedTables:
         )
         for table in persistent:
             if table is not None:
-                table.close(clean=clean)
+                table.close(is_clean_shutdown=is_clean_shutdown)
         for page in (self.domain_and_address_rows, self.dialplan_rows, self.nonces):
             if page is not None:
                 page.close()
@@ -258,7 +266,7 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     """Open all of this node's shared-memory files at startup. Persistent files from the previous
     run are reused, and the others are recreated.
     """
-    context = SharedFileOpenContext(config.node.runtime_dir, config, log)
+    context = TableSetupContext(config.node.runtime_dir, config, log)
     worker_files = [
         path for pattern in _PER_WORKER_FILE_PATTERNS for path in context.directory.glob(pattern)
     ]
@@ -271,7 +279,7 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
         ),
     ]:
         path.unlink(missing_ok=True)
-    tables = open_tables_from_specs(context, lambda file: file.startup_opener(context))
+    tables = open_all_shared_tables(context, lambda file: file.startup_opener(context))
     restore_bans(config, tables.script_tables, tables.flood_sources)
     workers = range(config.workers.udp)
     tables.worker_by_call_id_shard.distribute_shards(list(workers))
@@ -281,8 +289,8 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     return tables
 
 
-def open_tables_from_specs(
-    context: SharedFileOpenContext, open_file: Callable[[SharedFileSpec], Any]
+def open_all_shared_tables(
+    context: TableSetupContext, open_file: Callable[[SharedFileSpec], Any]
 ) -> SharedTables:
     """Open each declared shared-memory file with `open_file`, and return the `SharedTables`.
 

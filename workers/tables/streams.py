@@ -11,7 +11,7 @@ from typing import Final
 from proxy.shm.arena import Arena
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import Address
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.sections import Config
 from workers.system.stream_listeners import StreamListener, open_stream_listeners, stream_endpoints
 
@@ -22,7 +22,7 @@ _OUTGOING_QUEUE_BYTES: Final = 16 << 20  # queue of outgoing messages per stream
 
 
 @dataclass(frozen=True, slots=True)
-class SharedStreamTransportResources:
+class StreamListenersAndQueues:
     """The resources that all processes share for TCP, TLS and WebSocket connections.
 
     These are the listening sockets and, for each streams process, a queue of outgoing messages and
@@ -30,12 +30,12 @@ class SharedStreamTransportResources:
     """
 
     listeners: tuple[StreamListener, ...]
-    outgoing_message_queues: tuple[Mailbox, ...]
+    outgoing_message_queues: tuple[IpcMailbox, ...]
     flow_tables: FlowTables
     tls_ticket_key: bytes = field(default_factory=lambda: secrets.token_bytes(TLS_TICKET_KEY_BYTES))
 
     @classmethod
-    def open(cls, config: Config) -> SharedStreamTransportResources | None:
+    def open(cls, config: Config) -> StreamListenersAndQueues | None:
         """Open the configured stream listeners and tables; None if there are no listeners.
 
         May raise SipherdError.
@@ -45,7 +45,7 @@ class SharedStreamTransportResources:
             return None
         return cls(
             tuple(listeners),
-            tuple(Mailbox.open(_OUTGOING_QUEUE_BYTES) for _ in range(MAX_STREAMS_PROCESSES)),
+            tuple(IpcMailbox.open(_OUTGOING_QUEUE_BYTES) for _ in range(MAX_STREAMS_PROCESSES)),
             FlowTables(
                 [
                     FlowTable.create(index, secrets.randbits(32))
@@ -61,7 +61,7 @@ class SharedStreamTransportResources:
         sockets: Mapping[str, int],
         files: Mapping[str, int],
         eventfds: tuple[int, ...],
-    ) -> SharedStreamTransportResources:
+    ) -> StreamListenersAndQueues:
         """Rebuild the shared TCP, TLS and WebSocket resources from the file descriptors inherited
         in a live upgrade. Existing connections stay open.
         """
@@ -70,14 +70,14 @@ class SharedStreamTransportResources:
             for number, (transport, endpoint) in zip(sockets, stream_endpoints(config), strict=True)
         ]
         mailboxes = [
-            Mailbox.from_inherited_fds(
+            IpcMailbox.from_inherited_fds(
                 (files[_outgoing_queue_name(process_index)], eventfd),
                 _outgoing_queue_name(process_index),
             )
             for process_index, eventfd in enumerate(eventfds)
         ]
         tables = [
-            FlowTable.from_arena(
+            FlowTable.from_shared_memory(
                 Arena.inherit(
                     files[_flow_table_name(process_index)], _flow_table_name(process_index)
                 )

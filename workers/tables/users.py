@@ -12,14 +12,14 @@ from functools import partial
 from typing import Final, TypeVar
 
 from proxy.features.auth.result_cache import UserCache
+from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.nonce_table import NonceTable
 from proxy.shm.query_cache_table import QueryCacheTable
-from proxy.shm.shared_row_lists import SharedRowLists
 from workers.settings.phones import AuthSettings
 from workers.tables.file_specs import (
-    SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_opener,
+    TableSetupContext,
+    make_reopen_function_for_upgrade,
 )
 from workers.tables.persistent import attach_existing_file, create_table_file
 
@@ -33,7 +33,7 @@ TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE: Final = 2
 DIALPLAN_CACHED_TABLE_ID: Final = 2
 _TABLE_COUNT_IN_DIALPLAN_FILE: Final = 1
 
-FileT = TypeVar("FileT", QueryCacheTable, NonceTable, SharedRowLists)
+FileT = TypeVar("FileT", QueryCacheTable, NonceTable, SharedDatabaseTableCache)
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,19 +41,19 @@ class AccessControlTables:
     """The workers' shared copies of database data on users, domains and addresses."""
 
     query_cache: QueryCacheTable
-    domain_and_address_rows: SharedRowLists
-    dialplan_rows: SharedRowLists
+    domain_and_address_rows: SharedDatabaseTableCache
+    dialplan_rows: SharedDatabaseTableCache
     nonces: NonceTable | None  # None: authentication is disabled
 
-    def locate_shared_table_copy(self, list_id: int) -> tuple[SharedRowLists, int]:
+    def locate_cached_database_table(self, table_id: int) -> tuple[SharedDatabaseTableCache, int]:
         """Return where the shared copy of a small database table is stored.
 
-        `list_id` identifies the table, such as `DOMAIN_CACHED_TABLE_ID`. The result is the shared
+        `table_id` identifies the table, such as `DOMAIN_CACHED_TABLE_ID`. The result is the shared
         file and the table's index within it.
         """
-        if list_id < TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE:
-            return self.domain_and_address_rows, list_id
-        return self.dialplan_rows, list_id - TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE
+        if table_id < TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE:
+            return self.domain_and_address_rows, table_id
+        return self.dialplan_rows, table_id - TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE
 
 
 def build_query_cache(settings: AuthSettings, tables: AccessControlTables) -> UserCache:
@@ -66,7 +66,7 @@ def build_query_cache(settings: AuthSettings, tables: AccessControlTables) -> Us
     )
 
 
-def _open_query_cache(context: SharedFileOpenContext) -> QueryCacheTable | None:
+def _open_query_cache(context: TableSetupContext) -> QueryCacheTable | None:
     """Open the shared cache of user query results; return None if no database is used."""
     if not context.config.needs_storage_process:
         return None
@@ -79,29 +79,29 @@ def _open_query_cache(context: SharedFileOpenContext) -> QueryCacheTable | None:
 
 
 def _open_db_table_copies(
-    name: str, count: int, context: SharedFileOpenContext
-) -> SharedRowLists | None:
+    name: str, count: int, context: TableSetupContext
+) -> SharedDatabaseTableCache | None:
     """Open a shared file that holds full copies of small database tables, such as `domain`.
 
     Return None if no database is used.
     """
     list_bytes = context.config.storage.list_bytes
 
-    def create(path: str) -> SharedRowLists:
-        return SharedRowLists.create(path, count, list_bytes)
+    def create(path: str) -> SharedDatabaseTableCache:
+        return SharedDatabaseTableCache.create(path, count, list_bytes)
 
     if not context.config.needs_storage_process:
         return None
     return _reuse_or_create_file(
         context,
         name,
-        SharedRowLists.open_and_recover,
+        SharedDatabaseTableCache.open_and_recover,
         create,
         lambda page: page.max_list_bytes >= list_bytes,
     )
 
 
-def _open_used_nonce_table(context: SharedFileOpenContext) -> NonceTable | None:
+def _open_used_nonce_table(context: TableSetupContext) -> NonceTable | None:
     """Open the nonce table; return None unless authentication and a database are in use."""
     auth = context.config.auth
 
@@ -128,7 +128,7 @@ def _nonce_table_matches_settings(nonces: NonceTable, auth: AuthSettings) -> boo
 
 
 def _reuse_or_create_file(
-    context: SharedFileOpenContext,
+    context: TableSetupContext,
     name: str,
     attach: Callable[[str], FileT],
     create: Callable[[str], FileT],
@@ -153,7 +153,7 @@ SHARED_FILE_SPECS: Final = (
         "query_cache",
         _DB_QUERY_CACHE_FILE,
         _open_query_cache,
-        make_inherited_table_opener(QueryCacheTable),
+        make_reopen_function_for_upgrade(QueryCacheTable),
         is_persistent=True,
     ),
     SharedFileSpec(
@@ -162,7 +162,7 @@ SHARED_FILE_SPECS: Final = (
         partial(
             _open_db_table_copies, DOMAIN_AND_ADDRESS_LISTS_FILE, TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE
         ),
-        make_inherited_table_opener(SharedRowLists),
+        make_reopen_function_for_upgrade(SharedDatabaseTableCache),
         is_persistent=True,
     ),
     SharedFileSpec(
@@ -170,7 +170,7 @@ SHARED_FILE_SPECS: Final = (
             "dialplan_rows",
             DIALPLAN_LIST_FILE,
             partial(_open_db_table_copies, DIALPLAN_LIST_FILE, _TABLE_COUNT_IN_DIALPLAN_FILE),
-            make_inherited_table_opener(SharedRowLists),
+            make_reopen_function_for_upgrade(SharedDatabaseTableCache),
         ),
         is_persistent=True,
     ),
@@ -178,7 +178,7 @@ SHARED_FILE_SPECS: Final = (
         "nonces",
         _NONCES_FILE,
         _open_used_nonce_table,
-        make_inherited_table_opener(NonceTable),
+        make_reopen_function_for_upgrade(NonceTable),
         is_persistent=True,
     ),
 )

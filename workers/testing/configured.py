@@ -29,7 +29,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.rate_limit_table import RateLimitTable
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.media_relays import build_media_relay_sets, wrap_media_relays_as_gateways
 from workers.settings.media import MediaSettings
@@ -41,7 +41,7 @@ from workers.settings.routing_rules import (
 )
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
-from workers.tables.limits import build_rate_limit_timing
+from workers.tables.limits import build_rate_limit_intervals
 from workers.testing.fake_certificates import enable_stir_shaken
 from workers.testing.fake_worker import FakeWorker
 
@@ -71,23 +71,27 @@ def fake_worker_options(config: Config) -> dict[str, Any]:
 
 
 def apply_config(
-    config: Config, fake_worker: FakeWorker, directory: Path, web: dict[str, tuple[int, bytes]]
+    config: Config,
+    fake_worker: FakeWorker,
+    directory: Path,
+    fake_http_responses: dict[str, tuple[int, bytes]],
 ) -> None:
     """Apply the limits, script tables, STIR/SHAKEN, push and media settings to a `FakeWorker`.
 
     Args:
         directory: Where the files of the shared-memory tables are created.
-        web: The responses of the fake HTTP servers, by URL. If push is configured, a 200 response
+        fake_http_responses: The responses of the fake HTTP servers, by URL. If push is configured,
+        a 200 response
             for push notifications is added.
     """
     worker = fake_worker.worker
     apply_worker_limits(config, worker)
     pipes = RateLimitTable.create(
-        None, _RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_timing(config.ratelimit)
+        None, _RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_intervals(config.ratelimit)
     )
     worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
-        name: ScriptRecordStore.create(
+        name: SharedKeyValueStore.create(
             str(directory / f"table-{name}.table"), min(table_settings.capacity, _MAX_TABLE_ENTRIES)
         )
         for name, table_settings in config.tables.items()
@@ -99,7 +103,7 @@ def apply_config(
     table = LocationTable.create(str(directory / "waking.table"), _MAX_REQUESTS_AWAITING_PUSH)
     worker.features[RequestStore] = RequestStore(worker, table, os.getpid())
     if config.push.supported_providers:
-        web[PUSH_NOTIFICATION_URL_MARKER] = (200, b"")
+        fake_http_responses[PUSH_NOTIFICATION_URL_MARKER] = (200, b"")
         worker.features[PushNotifier] = PushNotifier(worker, worker.features[RequestStore])
     if CallTracker in worker.features and (config.media.rtpengine or config.media.table):
         _FakeMediaRelays(fake_worker, config.media)
@@ -132,7 +136,7 @@ class _PeriodicTaskTimer(TimerOwner):
         self._worker.transaction_layer.timers.start(now, 1.0, self, 1)
 
 
-class AutoCreatedScriptTables(dict[str, ScriptTable]):
+class LazyKeyValueTables(dict[str, ScriptTable]):
     """The key-value tables of a policy that is tested without a configuration, by name. A table is
     created when the policy first uses it.
     """
@@ -145,7 +149,7 @@ class AutoCreatedScriptTables(dict[str, ScriptTable]):
     def __missing__(self, name: str) -> ScriptTable:
         """Create the script table `name` on first access."""
         file = self._directory / f"table-{name}.table"
-        records = ScriptRecordStore.create(str(file), _MAX_TABLE_ENTRIES)
+        records = SharedKeyValueStore.create(str(file), _MAX_TABLE_ENTRIES)
         config = Config(tables={name: TableSettings()})
         self.update(build_script_tables(config, {name: records}, self._worker))
         return self[name]
@@ -163,9 +167,9 @@ class FakePolicyCounters(dict[str, int]):
             raise KeyError(name)
         return 0
 
-    def count(self, name: str, by: int) -> None:
-        """Add `by` to the counter `name`."""
-        self[name] += by
+    def increment(self, name: str, amount: int) -> None:
+        """Add `amount` to the counter `name`."""
+        self[name] += amount
 
 
 class FakeBans(dict[str, float]):

@@ -50,7 +50,7 @@ class FakeGateways:
         fake_worker.worker.features[Gateways] = gateways = build_gateways(
             source, self._gateway_state_table, lambda: 0.0
         )
-        gateways.load_timeouts(validated)
+        gateways.configure_failover_timeouts(validated)
         add_advertised_hosts_as_local(fake_worker.worker, source.gateway_sets)
         if routes:
             gateways.dynamic_router = _build_fake_router(gateways, routes)
@@ -79,7 +79,7 @@ class FakeGateways:
         if tracker is None:
             raise SipherdError("counting calls needs profiles=[...]")
         profile_table, wall = tracker.store.profiles.table, self._fake_worker.worker.wall
-        profile_table.store_count_from_peer(
+        profile_table.store_peer_dialog_count(
             GATEWAY_CALLS_PROFILE + b"\0" + name.encode(),
             _OTHER_NODE_ID,
             1,

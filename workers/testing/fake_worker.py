@@ -33,8 +33,8 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.history import HistoryEvent
 from proxy.shm.location_table import LocationTable
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.profile_table import DialogProfileTable
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.address import Address, address_with_transport, parse_hostport_with_uri_params
@@ -43,7 +43,7 @@ from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.states import TransactionEvent
 from proxy.transaction.timers import TimerConfig
-from workers.runtime.dialogs import build_dialog_rules
+from workers.runtime.dialogs import build_dialog_tracking_settings
 from workers.settings.policy_script import RoutingScript
 from workers.settings.storage import DialogSettings
 
@@ -116,7 +116,7 @@ class FakeWorker:
         self.location = LocationTable.create(str(directory / "location.table"), 1000)
         self.process_table = ProcessTable.create(None, 4, measures.SHM_COLUMNS_FOR_ALL_METRICS)
         self.counters = self.process_table.counters(3)
-        self.rate_limit_table = RateLimitTable.create(None, 64, RateLimitTiming())
+        self.rate_limit_table = RateLimitTable.create(None, 64, RateLimitIntervals())
         self.dialogs = dialogs
         self.node_id = 1
         self.cluster = cluster
@@ -124,8 +124,8 @@ class FakeWorker:
             self.dialog_table = DialogTable.create(
                 str(directory / "dialogs.table"), dialogs.capacity
             )
-            self.dialog_table.begin_dialog_id_epoch(1)
-            self.profile_table = ProfileTable.create(None, 1_000, 1_000)
+            self.dialog_table.reseed_dialog_id_generator(1)
+            self.profile_table = DialogProfileTable.create(None, 1_000, 1_000)
             self.subscription_table = LocationTable.create(
                 str(directory / "subscriptions.table"), 2_000
             )
@@ -202,7 +202,7 @@ class FakeWorker:
         self.worker.trying_delay_s = self.trying_delay_s
         self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
         self.core.policy_rewrites_caller_id = self.script.may_rewrite_from_header
-        self.core.set_policy_gets_acks(self.script.handles_acks)
+        self.core.set_ack_routing_by_policy(self.script.handles_acks)
         if self.dialogs is not None:
             self.bridged_calls.resume_transfer_callback = partial(resume_transfer, self.core)
         self.sync_clock()
@@ -224,7 +224,7 @@ class FakeWorker:
         section `settings`.
         """
         profiles = DialogProfiles(self.profile_table, settings.profiles, settings.profiles_no_value)
-        rules = build_dialog_rules(settings, node=self.node_id, timer_c=181)
+        rules = build_dialog_tracking_settings(settings, node=self.node_id, timer_c=181)
         store = DialogStore(
             self.dialog_table,
             profiles,

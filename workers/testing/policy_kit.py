@@ -71,9 +71,9 @@ from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.testing.bytes_str_mixing import load_policy_with_bytes_str_checks
 from workers.testing.configured import (
-    AutoCreatedScriptTables,
     FakeBans,
     FakePolicyCounters,
+    LazyKeyValueTables,
     apply_config,
     fake_worker_options,
     start_periodic_tasks,
@@ -215,7 +215,7 @@ def enable_authentication(
     table = QueryCacheTable.create(str(directory / "answers.table"), _AUTH_TABLE_CAPACITY)
     user_cache = UserCache(table, ttl=600, negative_ttl=30, max_age_while_db_down_s=86_400)
     worker.features[PolicyServices].find_password = fake_worker.script.find_password
-    send_query = PolicyPasswordSource(worker, users.ask).send_user_query
+    send_query = PolicyPasswordSource(worker, users.ask).send_subscriber_query
     worker.features[UserLookup] = UserLookup(worker, user_cache, send_query, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
@@ -404,7 +404,7 @@ class PolicyKit:
         services = worker.features[PolicyServices]
         self.banned = services.bans = FakeBans()
         self._policy_counters = services.custom_counters = FakePolicyCounters(counters)
-        services.tables = AutoCreatedScriptTables(worker, directory)
+        services.tables = LazyKeyValueTables(worker, directory)
 
     # -- test set-up ----------------------------------------------------------------------------
 

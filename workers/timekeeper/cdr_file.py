@@ -10,7 +10,7 @@ from typing import Final
 
 import cython
 
-from proxy.dialog.cdr_supersession import parse_cdr_line
+from proxy.dialog.duplicate_cdrs import parse_cdr_line
 from workers.system.rotated_files import list_recent_rotated_files
 from workers.system.terminal_json import terminal_safe_json
 

@@ -19,7 +19,7 @@ _MIN_FREE_DISK_BYTES: Final = 65_536
 UNHEALTHY_AFTER_WRITE_FAILURE_S: Final = 60.0
 
 
-def predict_write_error(path: Path) -> int:
+def probe_file_for_write_error(path: Path) -> int:
     """Check without writing whether appending to a file would fail. Return the expected errno, or 0
     if it would succeed.
     """
@@ -68,7 +68,7 @@ class CdrFileHealthCheck:
             self._unhealthy_until = 0.0
         dialog, error = self._process_context.config.dialog, 0
         if dialog.enabled and dialog.cdr_file is not None:
-            error = predict_write_error(dialog.cdr_file)
+            error = probe_file_for_write_error(dialog.cdr_file)
         if not error and now < self._unhealthy_until:
             error = errno.EIO  # the log has the exact reason
         publish_health_value(

@@ -28,24 +28,24 @@ class DailyMetricsSampler:
         self._next_update_at = 0
         self.failure_events_since_update = 0  # since the last update
 
-    def tick(self, wall: int) -> None:
+    def tick(self, wall_time: int) -> None:
         """Write the call, registration and failure counts into the latest five-minute sample.
 
         This is done every `_SAMPLE_UPDATE_INTERVAL_S` seconds. Samples that are older than a day or
         dated in the future are dropped.
         """
-        if self._next_update_at - _SAMPLE_UPDATE_INTERVAL_S <= wall < self._next_update_at:
+        if self._next_update_at - _SAMPLE_UPDATE_INTERVAL_S <= wall_time < self._next_update_at:
             return
-        self._next_update_at = wall + _SAMPLE_UPDATE_INTERVAL_S
+        self._next_update_at = wall_time + _SAMPLE_UPDATE_INTERVAL_S
         tables = self._process_context.tables
         calls = 0 if tables.dialogs is None else sum(tables.dialogs.count_early_and_active())
         now = [calls, tables.location.count_aors_and_bindings()[0]]
-        samples = [item for item in self._samples if wall - DAY_S < item[0] <= wall]
-        if samples and wall < samples[-1][0] + METRIC_SAMPLE_INTERVAL_S:
+        samples = [item for item in self._samples if wall_time - DAY_S < item[0] <= wall_time]
+        if samples and wall_time < samples[-1][0] + METRIC_SAMPLE_INTERVAL_S:
             sample_time, *_, failures = samples.pop()
             sample = [sample_time, *now, failures + self.failure_events_since_update]
         else:
-            sample = [wall, *now, self.failure_events_since_update]
+            sample = [wall_time, *now, self.failure_events_since_update]
         self.failure_events_since_update = 0
         if self._samples[-1:] != [sample]:
             self._samples = [*samples, sample]

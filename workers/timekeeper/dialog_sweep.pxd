@@ -16,7 +16,7 @@ cdef class DialogExpirySweep(DialogSweep):
     cdef Py_ssize_t _queued_ended_dialog_bytes
 
     @cython.locals(payload=bytes, store=DialogStore)
-    cpdef on_ended_dialog_timer(self, Dialog dialog)
+    cpdef clean_up_ended_dialog(self, Dialog dialog)
     @cython.locals(dialog=Dialog, lines=list)
     cdef bint _finalize_dialogs(self, list ended) except -1
     cdef bytes _format_cdr(self, Dialog dialog)

@@ -74,7 +74,7 @@ class DialogExpirySweep(DialogSweep):
         """
         self.on_ongoing_dialog_timer(dialog)
 
-    def on_ended_dialog_timer(self, dialog: Dialog) -> None:
+    def clean_up_ended_dialog(self, dialog: Dialog) -> None:
         """Queue an ended dialog so that its CDR is written and it is removed. If its worker still
         has cleanup to do, notify the worker instead.
         """
@@ -130,7 +130,7 @@ class DialogExpirySweep(DialogSweep):
             ]
         for dialog in ended:
             self._dialog_store.remove_ended_dialog(
-                dialog.key, dialog.commit_stamp, dialog.encoded_record
+                dialog.key, dialog.cas_token, dialog.encoded_record
             )
         return True
 

@@ -12,10 +12,10 @@ from proxy.limits.counters import LEAKED_SHM_SLOTS_RECLAIMED
 from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.modes import DIALOG_MODE_DELAYED, DIALOG_MODE_REALTIME
-from proxy.storage.status import deletions_written_up_to_version
+from proxy.storage.status import persisted_deletions_watermark
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
-from workers.runtime.dialogs import create_dialog_tracker, dialog_rules_from_config
+from workers.runtime.dialogs import create_dialog_tracker, dialog_tracking_settings_from_config
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 from workers.timekeeper.history import EventHistoryWriter
@@ -70,7 +70,7 @@ class DialogMaintenance:
 
         Return the function that applies them.
         """
-        rules = dialog_rules_from_config(process_context)
+        rules = dialog_tracking_settings_from_config(process_context)
 
         def commit() -> None:
             if self._dialog_tracker is not None:
@@ -117,7 +117,7 @@ class DialogMaintenance:
             }:
                 purge_version = min(
                     purge_version,
-                    deletions_written_up_to_version(
+                    persisted_deletions_watermark(
                         self._process_context.tables.storage_status.read(), DIALOGS_TABLE_ID
                     ),
                 )

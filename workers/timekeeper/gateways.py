@@ -36,12 +36,12 @@ from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
-    find_outdated_enable_overrides,
+    find_outdated_admin_state_overrides,
     sync_gateway_disabled_flags,
     unique_gateway_entries,
 )
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
-from workers.runtime.recurrence import TimeBasedRuleActivator
+from workers.runtime.recurrence import RoutingScheduleEvaluator
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.registrations import OutboundRegisterScheduler
 
@@ -85,7 +85,7 @@ class GatewayHealthMonitor:
         self._ping_sequence_number = 0
         self._next_health_replication_at = 0.0
         self._this_node_sends_pings = self._is_tcp_tls_ready = False
-        self._time_based_rule_activator = TimeBasedRuleActivator()
+        self._time_based_rule_activator = RoutingScheduleEvaluator()
         self._outbound_register_scheduler = OutboundRegisterScheduler(process_context)
 
     def tick(self, now: float, wall_ms: int) -> None:
@@ -106,7 +106,7 @@ class GatewayHealthMonitor:
                 self._process_context.tables.process_table.counters(
                     self._process_context.process_table_row
                 ).add(LOCK_TIMEOUTS)
-            self._time_based_rule_activator.update_active_flags(
+            self._time_based_rule_activator.update_active_time_conditions(
                 self._gateway_definitions, wall_ms // 1_000
             )
             self._outbound_register_scheduler.start_due_registrations(
@@ -121,7 +121,7 @@ class GatewayHealthMonitor:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
         streams = self._process_context.stream_tables
         return streams is None or any(
-            table.streams_process_state == STREAMS_PROCESS_STATE_ACCEPTING
+            table.owner_process_state == STREAMS_PROCESS_STATE_ACCEPTING
             for table in streams.flow_tables.tables
         )
 
@@ -185,7 +185,7 @@ class GatewayHealthMonitor:
 
     def _sync_health_with_cluster(self, wall_ms: int) -> None:
         state_store = self._gateway_state_store
-        self._outdated_operator_overrides = find_outdated_enable_overrides(
+        self._outdated_operator_overrides = find_outdated_admin_state_overrides(
             self._gateway_definitions, state_store, self._outdated_operator_overrides, wall_ms
         )
         sync_gateway_disabled_flags(self._gateway_definitions, self._gateway_table, state_store)
@@ -198,7 +198,7 @@ class GatewayHealthMonitor:
         self._this_node_sends_pings = self._should_this_node_send_pings()
         record_by_name = {
             item.gateway_or_node_key[-1]: item
-            for item in state_store.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+            for item in state_store.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)
             if item.gateway_or_node_key[0] == self._own_site_name
         }
         for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets):
@@ -273,10 +273,10 @@ class GatewayHealthMonitor:
         if cluster_state is None:
             return True
         if cluster_state.has_sharing_tag(tag):
-            return cluster_state.is_active_for_tag(tag)
+            return cluster_state.is_sharing_tag_active_here(tag)
         sites = {
             int(item.gateway_or_node_key[0]): item.payload
-            for item in self._gateway_state_store.records_of_kind(RECORD_KIND_SITE_NAME_OF_NODE)
+            for item in self._gateway_state_store.iter_states_of_type(RECORD_KIND_SITE_NAME_OF_NODE)
         }
         return not any(
             node < self._node_id and sites.get(node) == self._own_site_name

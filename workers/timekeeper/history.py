@@ -24,12 +24,12 @@ from proxy.registrar.history_events import expiry_event
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.history import EventCategory, History, HistoryEvent
+from proxy.shm.history import CallAndRegistrationHistory, EventCategory, HistoryEvent
 from proxy.shm.history_codec import (
     NODE_ID_OFFSET,
     add_answered_call_to_history,
+    concatenate_events,
     is_answered_call,
-    join_events,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
@@ -76,7 +76,7 @@ class EventHistoryWriter:
         self._file_size_bytes = max(MIN_FILE_BYTES, file_bytes)
         self.webhook = WebhookOutboxWriter(process_context)
         self.daily_metrics_sampler = DailyMetricsSampler(process_context)
-        self._history: History | None = None
+        self._history: CallAndRegistrationHistory | None = None
         self._next_file_open_attempt_at = self._last_tick_at = 0.0
         self._file_open_failure_count = 0
         # ended calls, the oldest first
@@ -98,7 +98,7 @@ class EventHistoryWriter:
             try:
                 log_error = self._process_context.log.error
                 self._history = open_event_file(
-                    History, self._path, self._file_size_bytes, log_error
+                    CallAndRegistrationHistory, self._path, self._file_size_bytes, log_error
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._file_open_failure_count += 1
@@ -191,7 +191,7 @@ class EventHistoryWriter:
         return (
             not is_rejection
             or self._history is None
-            or self._history.find_duplicate_or_repeat(event) is None
+            or self._history.find_event_to_merge_with(event) is None
         )
 
     def _store_event(self, event: HistoryEvent) -> None:
@@ -242,7 +242,9 @@ class EventHistoryWriter:
             return
         for start in range(0, len(calls), _CALL_EVENTS_PER_REPLICATION_BATCH):
             batch = calls[start : start + _CALL_EVENTS_PER_REPLICATION_BATCH]
-            if not mailbox.put(bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + join_events(batch)):
+            if not mailbox.put(
+                bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + concatenate_events(batch)
+            ):
                 self._counters.add(CALL_AND_REGISTRATION_EVENTS_LOST, len(batch))
 
     def _mark_call_recorded_if_new(self, call: tuple[bytes, int]) -> bool:
@@ -259,11 +261,11 @@ class EventHistoryWriter:
         return True
 
 
-def expired_binding_events(
-    aor: bytes, payload: bytes | None, cutoffs: BindingExpiryCutoffs
+def build_events_for_expired_bindings(
+    aor: bytes, payload: bytes | None, expiry_cutoffs: BindingExpiryCutoffs
 ) -> list[HistoryEvent]:
     """Return a history event for each binding of `aor` that has expired. `payload` is the AoR's
-    serialized location record, and `cutoffs` decides which bindings count as expired.
+    serialized location record, and `expiry_cutoffs` decides which bindings count as expired.
     """
     if payload is None or binding_count(payload) < 0:
         return []
@@ -271,5 +273,5 @@ def expired_binding_events(
         expiry_event(aor, binding)
         for binding in decode_bindings(payload)
         if not binding.flags & TOMBSTONE_FLAG
-        and cutoffs.is_expired(binding.expires_at, binding.origin_node)
+        and expiry_cutoffs.is_expired(binding.expires_at, binding.origin_node)
     ]

@@ -14,7 +14,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.limits import algorithms, counters
-from proxy.limits.pid_controller import PidControllerState, pid_state_from_drop_rate, run_pid_step
+from proxy.limits.pid_controller import (
+    PidControllerState,
+    controller_state_from_drop_rate,
+    run_pid_step,
+)
 from proxy.shm import rate_limit_admin
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
@@ -87,7 +91,7 @@ class SystemLoadSampler:
             self._rate_limit_table.remove_idle_pipes(int(now * 1_000))
         if now >= self._next_cpu_sample_at:
             self.has_load_based_rate_limits = any(
-                rate_limit_admin.has_pipe_with_algorithm(self._rate_limit_table, algorithm)
+                rate_limit_admin.has_limiter_with_algorithm(self._rate_limit_table, algorithm)
                 for algorithm in _LOAD_BASED_RATE_LIMIT_ALGORITHMS
             )
             if not self.has_load_based_rate_limits:
@@ -123,7 +127,7 @@ class SystemLoadSampler:
         for pipe in rate_limit_admin.list_pipes(
             self._rate_limit_table, now_ms, algorithms.ALGORITHM_CPU_FEEDBACK
         ):
-            state = self._pid_controller_states.get(pipe.name) or pid_state_from_drop_rate(
+            state = self._pid_controller_states.get(pipe.name) or controller_state_from_drop_rate(
                 gains, pipe.drop_rate
             )
             rate, pid_states[pipe.name] = run_pid_step(gains, pipe.limit / 100, load, state)

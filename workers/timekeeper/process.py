@@ -20,7 +20,11 @@ from typing import Final
 from proxy.cluster import gateway_states
 from proxy.errors import LockTimeout
 from proxy.limits import counters
-from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
+from proxy.registrar.expire import (
+    BindingExpiryCutoffs,
+    expire_bindings,
+    expiry_cutoffs_without_cluster,
+)
 from proxy.registrar.tombstone_collection import TombstoneCollector
 from proxy.script_tables import table as script_table
 from proxy.shm.batch_scan import iter_batches
@@ -29,7 +33,7 @@ from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.shm.repair import reclaim_leaked_slots
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage.modes import MIRRORED_TO_DB_MODES
-from proxy.storage.status import deletions_written_up_to_version
+from proxy.storage.status import persisted_deletions_watermark
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.replicated_data import (
@@ -39,7 +43,7 @@ from workers.settings.replicated_data import (
 from workers.timekeeper.cdr_probe import CdrFileHealthCheck
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.gateways import GatewayHealthMonitor
-from workers.timekeeper.history import EventHistoryWriter, expired_binding_events
+from workers.timekeeper.history import EventHistoryWriter, build_events_for_expired_bindings
 from workers.timekeeper.load import (
     SOCKET_QUEUE_SAMPLE_INTERVAL_S,
     ProcessCpuSampler,
@@ -127,8 +131,8 @@ class TableSweeper:
             # scavenger.
             self._process_context.log.debug("table slots reclaimed", slots=recovered)
         dialogs = self._process_context.tables.dialogs
-        repairs = self._location_table.recovered_abandoned_lock_count + (
-            0 if dialogs is None else dialogs.recovered_abandoned_lock_count
+        repairs = self._location_table.lock_recovery_count + (
+            0 if dialogs is None else dialogs.lock_recovery_count
         )
         self._counters.set(counters.LOCKS_RECOVERED_AFTER_CRASH, repairs)
         self._error_logger.tick(now)
@@ -222,10 +226,10 @@ class TableSweeper:
         reclaim_leaked_slots(access_tables.query_cache, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
 
     def _expire_cache_entry(self, cache: QueryCacheTable, key: bytes, now_wall: int) -> None:
-        commit_stamp = cache.read_with_commit_stamp(key)[1]
+        cas_token = cache.read_with_cas_token(key)[1]
         try:
             if cache.expires_at(key) <= now_wall:
-                cache.commit(key, commit_stamp, None, 0, 0)
+                cache.commit(key, cas_token, None, 0, 0)
         except LockTimeout:  # the next sweep finds it again
             self._counters.add(counters.LOCK_TIMEOUTS)
 
@@ -249,7 +253,7 @@ class TableSweeper:
         may be purged once every node and database has received it.
         """
         config, tables = self._process_context.config, self._process_context.tables
-        cutoffs = standalone_expiry_cutoffs(config.node.id, now_wall)
+        cutoffs = expiry_cutoffs_without_cluster(config.node.id, now_wall)
         if tables.cluster_state is not None and self._is_location_replicated:
             node, grace, tombstone_cutoff = tables.cluster_state.expiry_cutoffs(
                 config.location.sharing_tag.encode()
@@ -258,18 +262,20 @@ class TableSweeper:
         if config.storage.mode in MIRRORED_TO_DB_MODES:
             tombstone_cutoff = min(
                 cutoffs.tombstone_cutoff,
-                deletions_written_up_to_version(tables.storage_status.read(), LOCATION_TABLE_ID),
+                persisted_deletions_watermark(tables.storage_status.read(), LOCATION_TABLE_ID),
             )
             cutoffs = cutoffs._replace(tombstone_cutoff=tombstone_cutoff)
         return cutoffs
 
-    def _expire_aor_bindings(self, key: bytes, cutoffs: BindingExpiryCutoffs) -> int:
+    def _expire_aor_bindings(self, key: bytes, expiry_cutoffs: BindingExpiryCutoffs) -> int:
         # first, so that it is repeated if this process is killed here
         if self._event_history_writer is not None:
-            for event in expired_binding_events(key, self._location_table.read(key), cutoffs):
+            for event in build_events_for_expired_bindings(
+                key, self._location_table.read(key), expiry_cutoffs
+            ):
                 self._event_history_writer.record_event(event)
         try:
-            return expire_bindings(self._location_table, key, cutoffs)
+            return expire_bindings(self._location_table, key, expiry_cutoffs)
         except LockTimeout:  # the next sweep finds it again
             self._counters.add(counters.LOCK_TIMEOUTS)
             return 0

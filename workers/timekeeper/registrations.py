@@ -51,7 +51,7 @@ class OutboundRegisterScheduler:
         self._sent_registrations: dict[str, GatewayRegistration] = {}
 
     def start_due_registrations(
-        self, gateway_sets: GatewaySetsByName, is_active_node: bool, wall: int
+        self, gateway_sets: GatewaySetsByName, is_active_node: bool, wall_time: int
     ) -> None:
         """Start the outbound REGISTERs that are due for the gateways in `gateway_sets`, and
         unregister from gateways that were disabled or removed. `is_active_node` tells whether this
@@ -71,31 +71,31 @@ class OutboundRegisterScheduler:
                 self._gateway_table.write_u32(row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
                 self._sent_registrations.pop(entry.name, None)
             elif self._gateway_table.is_disabled(row):
-                register_budget -= self._unregister(entry, row, wall)
+                register_budget -= self._unregister(entry, row, wall_time)
             else:
-                register_budget -= self._register(entry, row, wall)
+                register_budget -= self._register(entry, row, wall_time)
 
     def _should_this_node_register(self, entry: GatewayEntry, is_active_node: bool) -> bool:
         cluster_state, tag = self._process_context.tables.cluster_state, entry.tag.encode()
         return (
-            cluster_state.is_active_for_tag(tag)
+            cluster_state.is_sharing_tag_active_here(tag)
             if cluster_state is not None and cluster_state.has_sharing_tag(tag)
             else is_active_node
         )
 
-    def _register(self, entry: GatewayEntry, row: int, wall: int) -> bool:
+    def _register(self, entry: GatewayEntry, row: int, wall_time: int) -> bool:
         """Send an outbound REGISTER to a gateway if one is needed, and return True if so.
 
         One is needed for the first registration, a refresh, a retry after a failure, or changed
-        account settings. `row` is the gateway's row in the shared gateway table, and `wall` is the
-        current Unix time.
+        account settings. `row` is the gateway's row in the shared gateway table, and `wall_time` is
+        the current Unix time.
         """
         previous = self._sent_registrations.get(entry.name)
         registration = self._build_registration(entry)
         is_new = self._gateway_table.read_u64(
             row, REGISTRATION_ACCOUNT_HASH_FIELD
         ) != _carrier_account_settings_hash(registration.gateway)
-        if not is_new and not self._is_register_due(row, wall):
+        if not is_new and not self._is_register_due(row, wall_time):
             return False
         if (
             previous is not None
@@ -111,11 +111,11 @@ class OutboundRegisterScheduler:
             1 + previous.attempt_number if previous is not None and has_failed and not is_new else 1
         )
         self._send_register(
-            registration._replace(attempt_number=attempt), row, STATE_REGISTERING, wall
+            registration._replace(attempt_number=attempt), row, STATE_REGISTERING, wall_time
         )
         return True
 
-    def _is_register_due(self, row: int, wall: int) -> bool:
+    def _is_register_due(self, row: int, wall_time: int) -> bool:
         state = self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
         sent_at = self._gateway_table.read_u64(row, REGISTERED_AT_FIELD)
         if state in {STATE_NOT_REGISTERED, *UNREGISTERING_STATES}:
@@ -123,20 +123,20 @@ class OutboundRegisterScheduler:
         if state == STATE_REGISTERED:
             registered_until = self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD)
             lifetime = registered_until - sent_at
-            return wall >= registered_until - max(
+            return wall_time >= registered_until - max(
                 int(_LIFETIME_FRACTION_LEFT_AT_REFRESH * lifetime), min(2, lifetime // 2)
             )
-        return wall >= sent_at + (
+        return wall_time >= sent_at + (
             _REGISTER_RETRY_DELAY_S
             if state in FAILED_REGISTRATION_STATES
             else _PENDING_REGISTER_TIMEOUT_S
         )
 
-    def _unregister(self, entry: GatewayEntry, row: int, wall: int) -> bool:
+    def _unregister(self, entry: GatewayEntry, row: int, wall_time: int) -> bool:
         """Send a REGISTER that removes the binding at a disabled gateway, if such a request is due.
 
         Return True if one was sent. A failed attempt is repeated until the binding expires. `row`
-        is the gateway's row in the shared gateway table, and `wall` is the current Unix time.
+        is the gateway's row in the shared gateway table, and `wall_time` is the current Unix time.
         """
         state = self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
         if state == STATE_NOT_REGISTERED:
@@ -147,13 +147,13 @@ class OutboundRegisterScheduler:
                 if state in FAILED_REGISTRATION_STATES
                 else _PENDING_REGISTER_TIMEOUT_S
             )
-            if wall < self._gateway_table.read_u64(row, REGISTERED_AT_FIELD) + wait_s:
+            if wall_time < self._gateway_table.read_u64(row, REGISTERED_AT_FIELD) + wait_s:
                 return False
-            if wall >= self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD):
+            if wall_time >= self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD):
                 self._gateway_table.write_u32(row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
                 return False
         registration = self._sent_registrations.get(entry.name) or self._build_registration(entry)
-        self._send_register(registration.as_unregistration, row, STATE_UNREGISTERING, wall)
+        self._send_register(registration.as_unregistration, row, STATE_UNREGISTERING, wall_time)
         return True
 
     def _unregister_old_account(self, previous: GatewayRegistration) -> None:
@@ -176,13 +176,13 @@ class OutboundRegisterScheduler:
         return GatewayRegistration(call_id, 0, 1, entry)
 
     def _send_register(
-        self, registration: GatewayRegistration, row: int, state: int, wall: int
+        self, registration: GatewayRegistration, row: int, state: int, wall_time: int
     ) -> None:
         """Ask a worker to send an outbound REGISTER.
 
         The registration's new `state` is first written to the gateway's `row` in the shared gateway
-        table, because a later write could overwrite the worker's result. `wall` is the current Unix
-        time.
+        table, because a later write could overwrite the worker's result. `wall_time` is the current
+        Unix time.
         """
         table = self._gateway_table
         old_state = table.read_u32(row, REGISTRATION_STATE_FIELD)
@@ -194,7 +194,7 @@ class OutboundRegisterScheduler:
         if not self._send_to_worker(registration):
             table.write_u32(row, REGISTRATION_STATE_FIELD, old_state)
             return
-        table.write_u64(row, REGISTERED_AT_FIELD, wall)
+        table.write_u64(row, REGISTERED_AT_FIELD, wall_time)
         if registration.gateway.register:
             table.write_u64(
                 row,
@@ -209,7 +209,7 @@ class OutboundRegisterScheduler:
             self._process_context,
             call_id,
             InternalMessage.REGISTER_TRUNK,
-            registration.encoded_message,
+            registration.as_json,
         )
 
 

@@ -23,12 +23,12 @@ from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.change_reader import ChangeReader
+from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.little_endian import get_u64
 from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
-from proxy.shm.policy_events import read_events_handled_by_policy
+from proxy.shm.policy_events import read_subscribed_event_names
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
@@ -111,7 +111,7 @@ class WebhookOutboxWriter:
         """
         settings = self._process_context.config.webhook
         self._rejected_request_events_this_tick = 0
-        self._events_handled_by_policy = read_events_handled_by_policy(
+        self._events_handled_by_policy = read_subscribed_event_names(
             self._process_context.tables.periodic_task_runs
         )
         if not settings.url:
@@ -141,19 +141,19 @@ class WebhookOutboxWriter:
         return name in self._events_handled_by_policy or self._does_webhook_want_event(name)
 
     @property
-    def answered_calls_reported_until_ms(self) -> int:
+    def call_answered_watermark_ms(self) -> int:
         """The wall-clock time up to which answered calls have been reported; 0 if unknown."""
         return (
             self._answered_calls_reported_until_ms
             if self.outbox is None
-            else self.outbox.events_queued_until_ms
+            else self.outbox.queueing_watermark_ms
         )
 
-    @answered_calls_reported_until_ms.setter
-    def answered_calls_reported_until_ms(self, wall_ms: int) -> None:
+    @call_answered_watermark_ms.setter
+    def call_answered_watermark_ms(self, wall_ms: int) -> None:
         self._answered_calls_reported_until_ms = wall_ms
         if self.outbox is not None:
-            self.outbox.events_queued_until_ms = wall_ms
+            self.outbox.queueing_watermark_ms = wall_ms
 
     def _does_webhook_want_event(self, name: str) -> bool:
         return self.outbox is not None and name in self._webhook_event_names
@@ -205,7 +205,7 @@ class WebhookOutboxWriter:
         """
         name = "call_ended" if cdr["answer"] else "call_failed"
         # the answer may not have been reported yet
-        is_new = answered_ms > self.answered_calls_reported_until_ms - MAX_ANSWER_DETECTION_DELAY_MS
+        is_new = answered_ms > self.call_answered_watermark_ms - MAX_ANSWER_DETECTION_DELAY_MS
         if answered_ms and is_new and self.is_subscribed_to_event("call_started"):
             self.queue_call_started(cdr, answered_ms)
         if self.is_subscribed_to_event(name):
@@ -256,7 +256,7 @@ class AnsweredCallReporter:
         self._cdr_variables = [
             name.encode() for name in process_context.config.dialog.cdr_variables
         ]
-        self._table_change_reader = ChangeReader(process_context.tables.change_ring)
+        self._table_change_reader = TableChangeLogReader(process_context.tables.change_ring)
         # the whole table was scanned; only changes matter now
         self._has_scanned_all_dialogs = False
         self._sharing_tag_changes_at_last_tick = 0
@@ -282,7 +282,7 @@ class AnsweredCallReporter:
         )
         self._sharing_tag_changes_at_last_tick = tags
         self._min_answer_time_to_report_ms = (
-            self._webhook_writer.answered_calls_reported_until_ms or wall_ms
+            self._webhook_writer.call_answered_watermark_ms or wall_ms
         ) - MAX_ANSWER_DETECTION_DELAY_MS
         self._reported_answer_times = {
             key: answered_ms
@@ -296,7 +296,7 @@ class AnsweredCallReporter:
                     self._report_if_answered(key, payload)
                 self._process_context.heartbeat_and_yield_cpu()
         self._has_scanned_all_dialogs = True
-        self._webhook_writer.answered_calls_reported_until_ms = wall_ms
+        self._webhook_writer.call_answered_watermark_ms = wall_ms
 
     def _check_changed_dialogs(self, now: float) -> bool:
         """Report newly answered calls among the dialogs that have changed since the last check.
@@ -328,7 +328,7 @@ class AnsweredCallReporter:
             answered_ms < self._min_answer_time_to_report_ms
             or self._reported_answer_times.get(key) == answered_ms
         )
-        if not is_late and self._dialog_store.is_responsible_for(payload):
+        if not is_late and self._dialog_store.is_owned_by_this_node(payload):
             self._reported_answer_times[key] = answered_ms
             self._webhook_writer.queue_call_started(
                 build_cdr(decode_dialog_record(key, payload), self._cdr_variables), answered_ms

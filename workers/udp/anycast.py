@@ -33,7 +33,7 @@ from proxy.errors import SipherdError
 from proxy.features.stored_requests.request_store import stored_request_key
 from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
 from proxy.features.topology_hiding.filter import TopologyHiding
-from proxy.features.topology_hiding.requests import unhide_request
+from proxy.features.topology_hiding.requests import restore_topology_in_request
 from proxy.shm.little_endian import get_u16, get_u32
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import reason_header_lines
@@ -82,7 +82,7 @@ class AnycastRouter:
         # this node's Via values, up to the node ID
         self.via_prefixes_without_node_id: list[bytes] = []
 
-    def recompute_cluster_via_prefixes(self) -> None:
+    def recompute_via_header_prefixes(self) -> None:
         """Recompute the Via prefixes that identify responses to this anycast cluster's requests.
 
         There is one prefix per listener. It is the listener's Via value, cut off before the node
@@ -177,7 +177,7 @@ class AnycastRouter:
         )
         if fork is not None and not fork.final_status:
             fork.cancel_reason_headers = reason_header_lines(cancel)
-            fork.end_without_response(STATUS_REQUEST_TERMINATED, self.worker.now)
+            fork.end_without_responding_upstream(STATUS_REQUEST_TERMINATED, self.worker.now)
 
     def _response_owner_node(self, listener: int, response: bytes) -> int:
         """Return the ID of the node named in a response's Via, or 0 if there is none."""
@@ -222,7 +222,7 @@ class AnycastRouter:
         has_hiding_param = _TOPOLOGY_HIDING_PARAM in move_user_part_to_parameters(
             message.request_uri
         ) or decode_b2bua_tag(self.worker.branch_and_route_signer, message.to_tag)
-        return bool(has_hiding_param) and unhide_request(self.worker, message) is None
+        return bool(has_hiding_param) and restore_topology_in_request(self.worker, message) is None
 
     def _invite_owner_node(self, request: bytes) -> int:
         """Return the ID of the node that has the INVITE transaction for an INVITE, CANCEL or ACK.
@@ -334,7 +334,7 @@ def setup_anycast_router(
     if not process_context.config.cluster.anycast:
         return None
     router = existing_router or AnycastRouter(process_context, worker)
-    router.recompute_cluster_via_prefixes()
+    router.recompute_via_header_prefixes()
     worker.send_to_anycast_peers = router.broadcast_message_to_peers
     worker.internal_message_handlers[ANYCAST_BROADCAST_MESSAGE_TYPE] = (
         router.on_sip_broadcast_from_peer

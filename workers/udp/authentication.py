@@ -21,7 +21,7 @@ from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.auth.nonce import DigestNonceIssuer
-from proxy.features.auth.required_tables import RejectUntilTablesLoaded, mark_table_as_read
+from proxy.features.auth.required_tables import DatabaseReadinessGate, mark_table_as_loaded
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import (
     ALIAS_QUERY_KIND,
@@ -31,12 +31,12 @@ from proxy.features.auth.user_queries import (
 )
 from proxy.features.policy_tools.dialplan import Dialplan
 from proxy.features.policy_tools.services import PolicyServices
-from proxy.shm.shared_row_lists import DatabaseRow, pack_row_chunk, unpack_rows
+from proxy.shm.database_table_cache import DatabaseRow, pack_row_chunk, unpack_rows
 from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
-from workers.runtime.worker_sync import confirm_table_cache_refresh
+from workers.runtime.worker_sync import acknowledge_cache_refresh
 from workers.settings.phones import AuthSettings
 from workers.settings.routing_rules import build_auth_rules
 from workers.tables.users import (
@@ -76,7 +76,7 @@ _STORED_HA1_TYPES_QUERY_INTERVAL_S: Final = 300.0
 StorageQueryFunction = Callable[[int, list[ColumnValue], AsyncOperation], None]
 
 
-class DatabaseTableCacheLoader:
+class AuthDataLoader:
     """Keeps a worker's copies of the `domain`, `address` and `dialplan` tables up to date.
 
     One worker queries the database and writes the rows to shared memory, from which all workers
@@ -159,14 +159,14 @@ class DatabaseTableCacheLoader:
         pending.waiter = _QueryCallbackAdapter(self.on_digest_algorithm_query_result)
         self.query_sender(QueryKind.READ_STORED_HA1_ALGORITHMS, [], pending)
 
-    def on_digest_algorithm_query_result(self, pending: AsyncOperation) -> None:
+    def on_digest_algorithm_query_result(self, operation: AsyncOperation) -> None:
         """Choose the digest algorithms to offer, once the database has reported which hashes it
         stores.
 
-        `pending` is the finished query for the kinds of password hash in the `subscriber` table. If
-        the database was unavailable, the query is repeated later.
+        `operation` is the finished query for the kinds of password hash in the `subscriber` table.
+        If the database was unavailable, the query is repeated later.
         """
-        result = pending.result
+        result = operation.result
         if not result or result.status == QueryStatus.UNAVAILABLE:
             self.next_digest_algorithm_query_at = self.worker.now + _QUERY_RETRY_DELAY_S
             return
@@ -188,8 +188,10 @@ class DatabaseTableCacheLoader:
     def apply_updates_from_shared_memory(self) -> None:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
         for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
-            shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
-            is_new = shared_lists.generation(list_index) != self.applied_version_by_table[list_id]
+            shared_lists, list_index = self.tables.locate_cached_database_table(list_id)
+            is_new = (
+                shared_lists.table_version(list_index) != self.applied_version_by_table[list_id]
+            )
             if is_new and list_id not in self.table_ids_loading_from_shm:
                 self._run_incrementally(self._apply_table_rows(list_id))
 
@@ -215,7 +217,7 @@ class DatabaseTableCacheLoader:
         while self.unfinished_shm_write_count or self.table_ids_loading_from_shm:
             yield
             self.apply_updates_from_shared_memory()
-        confirm_table_cache_refresh(self.process_context, reply_address)
+        acknowledge_cache_refresh(self.process_context, reply_address)
 
     def _run_incrementally(self, steps: Iterator[None]) -> None:
         """Run a long task, given as a generator, without delaying SIP messages.
@@ -243,37 +245,39 @@ class DatabaseTableCacheLoader:
             )
         self.apply_updates_from_shared_memory()
 
-    def query_table(self, list_id: int) -> None:
+    def query_table(self, table_id: int) -> None:
         """Query the database for the domain, address or dialplan list, and schedule a retry in case
         no result arrives.
         """
-        self.next_query_at_by_table[list_id] = self.worker.now + _QUERY_RETRY_DELAY_S
+        self.next_query_at_by_table[table_id] = self.worker.now + _QUERY_RETRY_DELAY_S
         self.query_sender(
-            QUERY_KIND_BY_CACHED_TABLE_ID[list_id],
+            QUERY_KIND_BY_CACHED_TABLE_ID[table_id],
             [],
-            _PendingTableQuery(partial(self.on_table_loaded, list_id)),
+            _PendingTableQuery(partial(self.on_table_loaded, table_id)),
         )
 
-    def on_table_loaded(self, list_id: int, result: Any) -> None:
+    def on_table_loaded(self, table_id: int, result: Any) -> None:
         """Handle the result of a query for the domain, address or dialplan list: rows, a failure or
         a timeout.
         """
         if isinstance(result, TimedOutResult):
-            self.next_query_at_by_table[list_id] = self.worker.now + _TIMED_OUT_QUERY_RETRY_DELAY_S
+            self.next_query_at_by_table[table_id] = self.worker.now + _TIMED_OUT_QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
             if (
-                RejectUntilTablesLoaded not in self.worker.features
+                DatabaseReadinessGate not in self.worker.features
             ):  # else the usual, short delay applies
-                self.next_query_at_by_table[list_id] = self.worker.now + _MISSING_TABLE_RETRY_S
-            shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
-            if not shared_lists.generation(list_index):
+                self.next_query_at_by_table[table_id] = self.worker.now + _MISSING_TABLE_RETRY_S
+            shared_lists, list_index = self.tables.locate_cached_database_table(table_id)
+            if not shared_lists.table_version(list_index):
                 # Without even a row count, it is an empty list that does not count as read.
                 shared_lists.publish_encoded_rows(list_index, b"")
         if result and result.status == QueryStatus.ANSWERED:
-            self.next_query_at_by_table[list_id] = float("inf")
-            self._run_incrementally(self.write_table_to_shared_memory(list_id, result.rows))
+            self.next_query_at_by_table[table_id] = float("inf")
+            self._run_incrementally(self.write_table_to_shared_memory(table_id, result.rows))
 
-    def write_table_to_shared_memory(self, list_id: int, rows: list[DatabaseRow]) -> Iterator[None]:
+    def write_table_to_shared_memory(
+        self, table_id: int, rows: list[DatabaseRow]
+    ) -> Iterator[None]:
         """Write the rows of a domain, address or dialplan list to shared memory for all workers.
 
         This generator yields between chunks of rows, so that SIP messages can be handled. It writes
@@ -286,42 +290,42 @@ class DatabaseTableCacheLoader:
             data.append(pack_row_chunk(rows[start : start + ROWS_SERIALIZED_PER_BATCH]))
             yield
         self.unfinished_shm_write_count -= 1
-        if load_number < self.last_shm_write_number_by_table.get(list_id, 0):
+        if load_number < self.last_shm_write_number_by_table.get(table_id, 0):
             return
-        self.last_shm_write_number_by_table[list_id] = load_number
+        self.last_shm_write_number_by_table[table_id] = load_number
         try:
-            shared_lists, start = self.tables.locate_shared_table_copy(list_id)
+            shared_lists, start = self.tables.locate_cached_database_table(table_id)
             shared_lists.publish_encoded_rows(start, b"".join(data))
         except ShmError as error:
             self.process_context.log.error("list too long", reason=error)
 
-    def _apply_table_rows(self, list_id: int) -> Iterator[None]:
+    def _apply_table_rows(self, table_id: int) -> Iterator[None]:
         """Load a domain, address or dialplan list from shared memory into this worker.
 
         This is a generator, so that SIP messages can be handled while a long list is loaded.
         """
-        shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
+        shared_lists, list_index = self.tables.locate_cached_database_table(table_id)
         published = shared_lists.read_encoded_rows(list_index)
         if published is None:
             return  # it is being published right now
         generation, data = published
-        if list_id == DOMAIN_CACHED_TABLE_ID:
+        if table_id == DOMAIN_CACHED_TABLE_ID:
             rows = list(unpack_rows(data))
             self.worker.server_identity.domains.load_rows(rows)
             self.worker.registrar.rules.domains.load_rows(rows)
-        elif hash(data) != self.content_hash_by_table.get(list_id):
+        elif hash(data) != self.content_hash_by_table.get(table_id):
             rules: AddressGroups | Dialplan = self.worker.features[PolicyServices].dialplan
-            if list_id == ADDRESS_CACHED_TABLE_ID:
+            if table_id == ADDRESS_CACHED_TABLE_ID:
                 rules = self.worker.features[AddressGroups]
-            self.table_ids_loading_from_shm.add(list_id)
-            yield from rules.replace_rules_in_steps(unpack_rows(data))
-            self.table_ids_loading_from_shm.discard(list_id)
-            self.content_hash_by_table[list_id] = hash(data)
+            self.table_ids_loading_from_shm.add(table_id)
+            yield from rules.load_rows_incrementally(unpack_rows(data))
+            self.table_ids_loading_from_shm.discard(table_id)
+            self.content_hash_by_table[table_id] = hash(data)
             if self.process_context.is_first_process_of_role:
-                self._log_invalid_rows(_TABLE_NAME_BY_CACHED_TABLE_ID[list_id], rules)
-        self.applied_version_by_table[list_id] = generation
+                self._log_invalid_rows(_TABLE_NAME_BY_CACHED_TABLE_ID[table_id], rules)
+        self.applied_version_by_table[table_id] = generation
         if data:
-            mark_table_as_read(self.worker, _TABLE_NAME_BY_CACHED_TABLE_ID[list_id])
+            mark_table_as_loaded(self.worker, _TABLE_NAME_BY_CACHED_TABLE_ID[table_id])
 
     def _log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
         """Log the invalid rows of an address or dialplan table."""
@@ -379,16 +383,16 @@ class _QueryCallbackAdapter:
     def __init__(self, callback: Callable[[AsyncOperation], None]) -> None:
         self.callback = callback
 
-    def resume(self, pending: AsyncOperation) -> None:
-        """Pass `pending`, the future of a database query that has completed or timed out, to the
+    def resume(self, operation: AsyncOperation) -> None:
+        """Pass `operation`, the future of a database query that has completed or timed out, to the
         callback.
         """
-        self.callback(pending)
+        self.callback(operation)
 
 
 def setup_database_access(
     process_context: ChildProcessContext, worker: WorkerContext, send_query: StorageQueryFunction
-) -> DatabaseTableCacheLoader | None:
+) -> AuthDataLoader | None:
     """Set up a worker's user lookup, authentication and cached `domain`, `address` and `dialplan`
     tables. Return the loader of those tables, or None if no database is used.
     """
@@ -398,10 +402,10 @@ def setup_database_access(
     settings = process_context.config.auth
     user_cache = build_query_cache(process_context.config.auth, tables)
 
-    def ask_kind(kind: bytes, fields: list[ColumnValue], pending: AsyncOperation) -> None:
-        send_query(_USER_QUERY_KINDS[kind], fields, pending)
+    def ask_kind(kind: bytes, fields: list[ColumnValue], operation: AsyncOperation) -> None:
+        send_query(_USER_QUERY_KINDS[kind], fields, operation)
 
-    ask_policy = PolicyPasswordSource(worker, ask_kind).send_user_query
+    ask_policy = PolicyPasswordSource(worker, ask_kind).send_subscriber_query
     worker.features[UserLookup] = UserLookup(
         worker, user_cache, ask_policy, partial(send_credentials_to_other_workers, process_context)
     )
@@ -411,7 +415,7 @@ def setup_database_access(
         worker.features[Authentication] = Authentication(
             rules, nonces, tables.nonces, worker.features[UserLookup]
         )
-    loader = DatabaseTableCacheLoader(process_context, tables, worker, send_query)
+    loader = AuthDataLoader(process_context, tables, worker, send_query)
     worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
         UserLookup
     ].on_worker_notification

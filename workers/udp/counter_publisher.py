@@ -12,7 +12,7 @@ from proxy.limits import counters as counter_ids
 from proxy.registrar.binding import LocationErrorCounts
 from proxy.shm.process_table import Counters
 from proxy.transaction.layer import TransactionLayer
-from proxy.transaction.states import TransactionStatisticIndex
+from proxy.transaction.states import TransactionCounterId
 from workers.udp.resolver import DnsResolver
 
 if TYPE_CHECKING:
@@ -22,29 +22,29 @@ if TYPE_CHECKING:
 TRANSACTION_COUNTERS: Final = (
     *(
         (
-            TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS + digit,
+            TransactionCounterId.FINAL_RESPONSES_BY_CLASS + digit,
             counter_ids.BASE_COLUMN_OF_NXX_TRANSACTIONS + digit,
         )
         for digit in range(2, 7)
     ),
     (
-        TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS,
+        TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS,
         counter_ids.REQUESTS_RETRANSMITTED_1ST_TIME,
     ),
     (
-        TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS + 1,
+        TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS + 1,
         counter_ids.REQUESTS_RETRANSMITTED_2ND_TIME,
     ),
     (
-        TransactionStatisticIndex.FIRST_REQUEST_RETRANSMISSIONS + 2,
+        TransactionCounterId.FIRST_REQUEST_RETRANSMISSIONS + 2,
         counter_ids.REQUESTS_RETRANSMITTED_3RD_TIME,
     ),
     (
-        TransactionStatisticIndex.LATER_REQUEST_RETRANSMISSIONS,
+        TransactionCounterId.LATER_REQUEST_RETRANSMISSIONS,
         counter_ids.REQUESTS_RETRANSMITTED_AFTER_3RD_TIME,
     ),
-    (TransactionStatisticIndex.RESPONSE_RESENT, counter_ids.RESPONSE_RETRANSMISSIONS),
-    (TransactionStatisticIndex.CLIENT_TIMEOUTS, counter_ids.CLIENT_TRANSACTION_TIMEOUTS),
+    (TransactionCounterId.RESPONSE_RESENT, counter_ids.RESPONSE_RETRANSMISSIONS),
+    (TransactionCounterId.CLIENT_TIMEOUTS, counter_ids.CLIENT_TRANSACTION_TIMEOUTS),
 )
 _DNS_AND_LOCATION_TABLE_COUNTER_IDS: Final = (
     counter_ids.DNS_QUERIES,

@@ -16,7 +16,7 @@ from proxy.limits.source_keys import source_key_from_sockaddr
 from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.flood_guard import FloodGuard
 from proxy.sip.address import Address, parse_address
-from proxy.sip.scanner import datagram_call_id_hash, is_stateless_request
+from proxy.sip.scanner import can_any_worker_handle_request, datagram_call_id_hash
 from proxy.transaction.layer import Transaction
 from workers.udp.dispatch import CallDispatcher
 from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
@@ -43,7 +43,7 @@ def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -
     """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
     if data.startswith(b"SIP/2.0") or not guard.should_drop(source_key_from_sockaddr(sockaddr)):
         return False
-    if guard.may_check_for_emergency_call() and guard.is_allowed_emergency_call(
+    if guard.consume_emergency_call_check_budget() and guard.is_allowed_emergency_call(
         data[:BYTES_SCANNED_FOR_EMERGENCY_CALL]
     ):
         return False
@@ -127,7 +127,7 @@ class DatagramSocket(BatchSocket):
                 dispatch.received_keepalive_responses.append(pong)
                 continue
             datagram = (self.listener, source, received_ns, data)
-            if should_spread or not is_stateless_request(data):
+            if should_spread or not can_any_worker_handle_request(data):
                 if dispatch.pass_to_owner_worker(*datagram):
                     continue
             elif dispatch.pass_to_draining_worker(datagram_call_id_hash(data), *datagram):
@@ -170,14 +170,14 @@ class DatagramSocket(BatchSocket):
         values = self._socket.getsockopt(socket.SOL_SOCKET, SO_MEMINFO, SO_MEMINFO_STRUCT.size)
         return int(SO_MEMINFO_STRUCT.unpack(values)[-1])
 
-    def send(self, outbox: list[OutgoingDatagram], failed: list[OutgoingDatagram]) -> None:
-        """Send each outbox entry; append those that fail permanently to `failed`."""
+    def send(self, outbox: list[OutgoingDatagram], failed_entries: list[OutgoingDatagram]) -> None:
+        """Send each outbox entry; append those that fail permanently to `failed_entries`."""
         for entry in outbox:
             try:
                 self._send(entry[0], _to_socket_tuple(entry[1]))
             except OSError as error:
                 self.last_send_errno = error.errno or 0
-                failed.append(entry)
+                failed_entries.append(entry)
 
     def _send(self, data: bytes, destination: tuple[str | int, ...]) -> None:
         """Send one datagram, waiting up to `SEND_TIMEOUT_MS` if the send buffer is full."""

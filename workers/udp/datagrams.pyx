@@ -17,7 +17,7 @@ from libc.string cimport memcmp, memset
 from proxy.registrar.nat_pings cimport parse_ping_response
 from proxy.shm.flood_guard cimport FloodGuard
 from proxy.sip.address cimport Address
-from proxy.sip.scanner cimport datagram_call_id_hash, is_stateless_request
+from proxy.sip.scanner cimport datagram_call_id_hash, can_any_worker_handle_request
 from proxy.transaction.layer cimport Transaction
 from workers.udp.dispatch cimport CallDispatcher
 from workers.udp.loop_io cimport BatchSocket, Poller
@@ -122,7 +122,7 @@ cdef bint flood_guard_drops(FloodGuard guard, const unsigned char *sockaddr, con
     if not guard.should_drop(source_key(sockaddr)):
         return False
     size = min(size, <size_t>BYTES_SCANNED_FOR_EMERGENCY_CALL)
-    if guard.may_check_for_emergency_call() and guard.is_allowed_emergency_call(
+    if guard.consume_emergency_call_check_budget() and guard.is_allowed_emergency_call(
         PyBytes_FromStringAndSize(data, size)
     ):
         return False
@@ -319,7 +319,7 @@ cdef class DatagramSocket(BatchSocket):
                 ping_responses.append(ping_response)
                 continue
             source = self.source_of(i)
-            if should_spread or not is_stateless_request(data):
+            if should_spread or not can_any_worker_handle_request(data):
                 if dispatch.pass_to_owner_worker(self.listener, source, received_ns, data):
                     continue
             elif dispatch.draining_workers is not None and dispatch.pass_to_draining_worker(
@@ -370,11 +370,11 @@ cdef class DatagramSocket(BatchSocket):
             raise OSError(errno, os.strerror(errno))
         return values[MEMINFO_DROPS]
 
-    cpdef send(self, list outbox, list failed):
+    cpdef send(self, list outbox, list failed_entries):
         """Send (data, address, listener, transaction) entries, keeping each call's order.
 
-        Entries that fail permanently are appended to `failed`. A full send buffer is waited for at
-        most SEND_TIMEOUT_MS.
+        Entries that fail permanently are appended to `failed_entries`. A full send buffer is waited
+        for at most SEND_TIMEOUT_MS.
         """
         cdef Py_ssize_t position = 0
         cdef Py_ssize_t end = len(outbox)
@@ -401,7 +401,7 @@ cdef class DatagramSocket(BatchSocket):
                 self.segment_failures += 1
             else:
                 self.last_send_errno = errno
-                failed.append(outbox[position])
+                failed_entries.append(outbox[position])
                 position += 1
 
     cdef int load(self, list outbox, Py_ssize_t position, Py_ssize_t end) except -1:

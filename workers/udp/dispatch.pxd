@@ -1,9 +1,9 @@
 cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
-from proxy.shm.inbox cimport Inbox
-from proxy.shm.draining_calls cimport DrainingWorkerCalls
-from proxy.shm.shards cimport ShardTable
+from proxy.shm.inbox cimport InterProcessQueue
+from proxy.shm.draining_calls cimport CallIdsOfDrainingWorker
+from proxy.shm.shards cimport CallIdToWorkerMap
 from proxy.shm.process_table cimport Counters
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
@@ -14,15 +14,15 @@ cdef int FIRST_STREAM_LISTENER_ID, _PASSED_TO_OTHER_WORKER_COUNTER_ID, _INBOX_FU
 @cython.final
 cdef class DrainingWorker:
     cdef readonly int worker_index
-    cdef readonly DrainingWorkerCalls call_id_hashes
-    cdef readonly Inbox inbox
+    cdef readonly CallIdsOfDrainingWorker call_id_hashes
+    cdef readonly InterProcessQueue inbox
     cdef readonly tuple old_listener_id_by_current_id
 
 
 @cython.final
 cdef class CallDispatcher:
     cdef readonly int worker_index
-    cdef public ShardTable call_id_shard_table
+    cdef public CallIdToWorkerMap call_id_shard_table
     cdef readonly list inboxes
     cdef readonly list worker_wakeup_fds
     cdef readonly Counters counters
@@ -41,7 +41,8 @@ cdef class CallDispatcher:
         self, uint32_t call_id_hash, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
     cdef _push_to_inbox(
-        self, int worker_index, Inbox inbox, int listener, bytes sockaddr, uint64_t received_ns,
+        self, int worker_index, InterProcessQueue inbox, int listener, bytes sockaddr,
+        uint64_t received_ns,
         bytes data
     )
     cpdef wake_sleeping_workers(self)

@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from proxy import constants
 from proxy.limits import counters as counter_ids
-from proxy.shm.draining_calls import DrainingWorkerCalls
-from proxy.shm.inbox import Inbox
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import Counters
-from proxy.shm.shards import ShardTable
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from workers.system.wakeups import wake_inbox_owners
 
@@ -38,8 +38,8 @@ class DrainingWorker:
     def __init__(
         self,
         worker_index: int,
-        call_id_hashes: DrainingWorkerCalls,
-        inbox: Inbox,
+        call_id_hashes: CallIdsOfDrainingWorker,
+        inbox: InterProcessQueue,
         old_listener_id_by_current_id: tuple[int, ...],
     ) -> None:
         self.worker_index = worker_index
@@ -56,8 +56,8 @@ class CallDispatcher:
     def __init__(
         self,
         worker_index: int,
-        call_id_shard_table: ShardTable,
-        inboxes: list[Inbox | None],
+        call_id_shard_table: CallIdToWorkerMap,
+        inboxes: list[InterProcessQueue | None],
         worker_wakeup_fds: list[int],
         counters: Counters,
     ) -> None:
@@ -66,7 +66,7 @@ class CallDispatcher:
         self.inboxes = inboxes
         self.worker_wakeup_fds = worker_wakeup_fds
         self.counters = counters
-        self.workers_to_wake: dict[int, Inbox] = {}
+        self.workers_to_wake: dict[int, InterProcessQueue] = {}
         self.draining_workers: list[DrainingWorker] | None = None
         # NAT keepalive responses; None if they are not collected
         self.received_keepalive_responses: list[int] | None = None
@@ -141,7 +141,7 @@ class CallDispatcher:
     def _push_to_inbox(
         self,
         worker_index: int,
-        inbox: Inbox,
+        inbox: InterProcessQueue,
         listener: int,
         sockaddr: bytes,
         received_ns: int,

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from proxy.shm.draining_calls import DrainingWorkerCalls
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.transaction.layer import QueuedOutgoingDatagram, TransactionLayer
 
 
-class RetiringWorkerCallIdPublisher:
+class DrainingCallRegistry:
     """Publishes the Call-IDs that an old worker is still handling after being replaced.
 
     The new workers, which now read the sockets, pass datagrams of these calls back to it.
     """
 
-    def __init__(self, published: DrainingWorkerCalls, transaction_layer: TransactionLayer) -> None:
+    def __init__(
+        self, published: CallIdsOfDrainingWorker, transaction_layer: TransactionLayer
+    ) -> None:
         self.shared_call_id_hash_set = published
         self.transaction_layer = transaction_layer
         self.published_call_id_hashes: set[int] = set()
-        for call_id_hash in transaction_layer.call_id_hashes():
+        for call_id_hash in transaction_layer.call_id_hashes_of_transactions():
             self.publish_call(call_id_hash)
 
     def publish_call(self, call_id_hash: int) -> None:
@@ -32,7 +34,7 @@ class RetiringWorkerCallIdPublisher:
         ):
             self.published_call_id_hashes.add(call_id_hash)
 
-    def publish_call_ids_in_outbox(self, outbox: list[QueuedOutgoingDatagram]) -> None:
+    def publish_call_ids_of_outgoing_messages(self, outbox: list[QueuedOutgoingDatagram]) -> None:
         """Register the Call-IDs of a draining worker's outgoing messages in shared memory.
 
         This is done before sending, so that the new workers, which receive the responses, pass them
@@ -42,12 +44,14 @@ class RetiringWorkerCallIdPublisher:
             if transaction is not None:
                 self.publish_call(transaction.call_id_hash or datagram_call_id_hash(data))
 
-    def remove_finished_calls_from_shared_set(self) -> None:
+    def remove_finished_calls(self) -> None:
         """Remove the calls with no transactions left from a draining worker's shared call set.
 
         The new workers then stop passing messages of those calls to this worker.
         """
-        ended = self.published_call_id_hashes - self.transaction_layer.call_id_hashes()
+        ended = (
+            self.published_call_id_hashes - self.transaction_layer.call_id_hashes_of_transactions()
+        )
         for call_id_hash in ended:
             self.shared_call_id_hash_set.remove(call_id_hash)
         self.published_call_id_hashes -= ended

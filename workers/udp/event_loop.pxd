@@ -3,14 +3,14 @@ from proxy.limits.overload cimport LoadShedder
 from proxy.core.proxy_core cimport ProxyCore
 from proxy.core.context cimport WorkerContext
 from proxy.shm.flood_guard cimport FloodGuard
-from proxy.shm.inbox cimport Inbox
+from proxy.shm.inbox cimport InterProcessQueue
 from proxy.shm.process_table cimport Counters
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 from workers.udp.dispatch cimport CallDispatcher
 from workers.udp.loop_io cimport BatchSocket, Poller
 from workers.udp.stream_sender cimport StreamSender
 from workers.udp.traffic cimport TrafficStats
-from workers.system.wakeups cimport ChangeReaderWaker
+from workers.system.wakeups cimport ChangeLogNotifier
 
 cdef int DATAGRAMS_FROM_OTHER_WORKERS, WORKER_WAKEUPS_BY_IPC_MESSAGE
 cdef int DATAGRAMS_READ_FOR_OTHER_WORKER
@@ -35,9 +35,9 @@ cdef class WorkerEventLoop:
     cdef int ready_epoll_event_count
     cdef readonly dict socket_by_listener
     cdef readonly CallDispatcher call_dispatcher
-    cdef readonly Inbox ipc_inbox
+    cdef readonly InterProcessQueue ipc_inbox
     cdef readonly int wake_fd
-    cdef readonly ChangeReaderWaker waker_for_table_change_readers
+    cdef readonly ChangeLogNotifier waker_for_table_change_readers
     cdef readonly object resolver
     cdef dict active_dns_lookups, waiting_lookups_by_dns_query
     cdef readonly FloodGuard flood_guard
@@ -65,7 +65,7 @@ cdef class WorkerEventLoop:
     cdef readonly dict read_handler_by_fd
     cdef list ready_read_handlers
     @cython.locals(other_events=list, now=double)
-    cpdef list run_until_unhandled_event_or_heartbeat(self, double last_heartbeat_at)
+    cpdef list run_until_heartbeat_or_control_event(self, double last_heartbeat_at)
     @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, inbox_batch=list, stalled_s=double,
                    received_ns="long long", inbox_received_ns="long long", elapsed_s=double)
     cpdef bint run_iteration(self) except *
@@ -96,7 +96,7 @@ cdef class WorkerEventLoop:
     @cython.locals(datagrams=list, failed=list, sender=BatchSocket)
     cdef _send_batch(self, list outbox)
     @cython.locals(transaction=Transaction)
-    cpdef on_send_failures(self, list failed)
+    cpdef on_send_failures(self, list failed_entries)
     @cython.locals(other_events=list)
     cpdef list wait_for_events(self)
     @cython.locals(other_events=list, index=int, fd=int)

@@ -28,11 +28,11 @@ from proxy.limits.counters import (
     WORKER_WAKEUPS_BY_IPC_MESSAGE,
 )
 from proxy.shm.flood_guard import FloodGuard
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.sip.address import Address
 from proxy.transaction.layer import QueuedOutgoingDatagram
 from proxy.transaction.states import TransactionEvent
-from workers.system.wakeups import ChangeReaderWaker
+from workers.system.wakeups import ChangeLogNotifier
 from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
 from workers.udp.stream_sender import StreamSender
 from workers.udp.traffic import TrafficStats
@@ -40,7 +40,7 @@ from workers.udp.traffic import TrafficStats
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
     from workers.udp.dispatch import CallDispatcher
-    from workers.udp.draining import RetiringWorkerCallIdPublisher
+    from workers.udp.draining import DrainingCallRegistry
     from workers.udp.resolver import DnsResolver
 
 EpollEvent = tuple[int, int]  # a descriptor and its epoll event mask
@@ -74,9 +74,9 @@ class WorkerEventLoop:
         proxy_core: ProxyCore,
         sockets: list[DatagramSocket],
         call_dispatcher: CallDispatcher,
-        ipc_inbox: Inbox,
+        ipc_inbox: InterProcessQueue,
         wake_fd: int,
-        waker_for_table_change_readers: ChangeReaderWaker,
+        waker_for_table_change_readers: ChangeLogNotifier,
         resolver: DnsResolver,
         poller: Poller,
     ) -> None:
@@ -124,13 +124,13 @@ class WorkerEventLoop:
         # only NAT keepalive responses arrived, and more will follow
         self.may_wait_for_more_keepalive_responses = False
         # set while draining: publishes calls before sending
-        self.call_id_publisher_while_draining: RetiringWorkerCallIdPublisher | None = None
+        self.call_id_publisher_while_draining: DrainingCallRegistry | None = None
         self.has_unread_datagrams = False  # the last iteration left datagrams in a socket
         self.next_epoll_under_load_at = 0.0
         self.batch_size = _MAX_DATAGRAMS_PER_BATCH  # current batch size
         self.cpu_seconds_after_last_full_batch = 0.0  # CPU time after the last full batch
 
-    def run_until_unhandled_event_or_heartbeat(self, last_heartbeat_at: float) -> list[EpollEvent]:
+    def run_until_heartbeat_or_control_event(self, last_heartbeat_at: float) -> list[EpollEvent]:
         """Run the event loop until the caller must handle an epoll event or send a heartbeat.
 
         Return the events of the descriptors that this loop does not handle itself. After handling
@@ -199,7 +199,7 @@ class WorkerEventLoop:
             self.traffic_stats.count_received(batch)
             self.proxy_core.receive_batch(batch)
         self.run_timers(self.worker.now)
-        self.waker_for_table_change_readers.wake()
+        self.waker_for_table_change_readers.wake_readers()
         if self.transaction_layer.outbox:
             self.send_queued_messages()
         if count or inbox_batch:
@@ -316,7 +316,7 @@ class WorkerEventLoop:
             self.oldest_backlog_wait_ns / 1e9,
         )
         shedder.observe_queue_delay(delay_s, backlog_delay_s, self.worker.now)
-        shedder.update_stale_message_cutoffs(delay_s, backlog_delay_s, now_ns)
+        shedder.update_max_queueing_age(delay_s, backlog_delay_s, now_ns)
 
     def _read_other_worker_sockets(
         self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]
@@ -395,7 +395,7 @@ class WorkerEventLoop:
         batch of their own, because a batch is reordered by listener, transport and size.
         """
         layer = self.transaction_layer
-        acks = layer.pop_failure_acks_to_send_last() if layer.has_queued_failure_ack else None
+        acks = layer.pop_deferrable_non_2xx_acks() if layer.has_queued_failure_ack else None
         outbox, layer.outbox = layer.outbox, []
         self._send_batch(outbox)
         if acks:
@@ -404,7 +404,7 @@ class WorkerEventLoop:
     def _send_batch(self, outbox: list[QueuedOutgoingDatagram]) -> None:
         """Send messages, each through the socket of its listener."""
         if self.call_id_publisher_while_draining is not None:
-            self.call_id_publisher_while_draining.publish_call_ids_in_outbox(outbox)
+            self.call_id_publisher_while_draining.publish_call_ids_of_outgoing_messages(outbox)
         failed: list[QueuedOutgoingDatagram] = []
         datagrams = (
             outbox
@@ -424,12 +424,12 @@ class WorkerEventLoop:
         if failed:
             self.on_send_failures(failed)
 
-    def on_send_failures(self, failed: list[QueuedOutgoingDatagram]) -> None:
+    def on_send_failures(self, failed_entries: list[QueuedOutgoingDatagram]) -> None:
         """Log failed sends and signal a transport error to their transactions (RFC 3261
         §17.1.4).
         """
-        self.counters.add(SEND_ERRORS, len(failed))
-        for data, address, listener, transaction in failed:
+        self.counters.add(SEND_ERRORS, len(failed_entries))
+        for data, address, listener, transaction in failed_entries:
             self.worker.log.warning(
                 "send failed",
                 message=data[:_MAX_MESSAGE_BYTES_IN_LOG].partition(b"\r\n")[0],

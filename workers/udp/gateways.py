@@ -18,12 +18,12 @@ from workers.runtime.gateways import (
 )
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS, build_media_relay_sets
-from workers.runtime.worker_sync import confirm_table_cache_refresh
+from workers.runtime.worker_sync import acknowledge_cache_refresh
 from workers.settings.sections import Config
 from workers.udp.media import MediaRelayListUpdater
 
 
-class GatewayUpdater:
+class GatewayConfigUpdater:
     """Applies gateway and media relay changes from a reload or the database to a worker."""
 
     def __init__(
@@ -46,7 +46,7 @@ class GatewayUpdater:
         self._gateway_ip_addresses = GatewayAddresses(worker)
         worker.internal_message_handlers[int(InternalMessage.PROBE_GATEWAY)] = GatewayProber(
             worker
-        ).start_probe
+        ).send_options_ping
         worker.internal_message_handlers[int(InternalMessage.REGISTER_TRUNK)] = (
             self._start_outbound_registration
         )
@@ -89,7 +89,7 @@ class GatewayUpdater:
             self._worker.features[Gateways] = gateways = build_gateways(
                 self._gateway_definitions, table
             )
-            gateways.load_timeouts(config.gateways)
+            gateways.configure_failover_timeouts(config.gateways)
             sync_gateway_disabled_flags(self._gateway_definitions, table, self._gateway_state_store)
             # their addresses are protected from the first request on
             self._gateway_ip_addresses.refresh_addresses()
@@ -97,7 +97,7 @@ class GatewayUpdater:
             self._config = config
             add_advertised_hosts_as_local(self._worker, self._gateway_definitions.gateway_sets)
             if self._media_relay_updater is not None:
-                self._media_relay_updater.set_relays_and_hold_music(
+                self._media_relay_updater.configure_media_relays(
                     build_media_relay_sets(
                         config.media, self._gateway_definitions.data_from_database
                     ),
@@ -108,7 +108,7 @@ class GatewayUpdater:
     def _on_gateway_reload_request(self, reply_address: bytes) -> None:
         """Load the latest gateway definitions now, and confirm this to the process that asked."""
         self.apply_updates_from_shared_memory()
-        confirm_table_cache_refresh(self._process_context, reply_address)
+        acknowledge_cache_refresh(self._process_context, reply_address)
 
     def _start_outbound_registration(self, data: bytes) -> None:
         """Start an outbound registration with a carrier, as requested by the timekeeper."""

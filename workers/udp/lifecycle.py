@@ -21,7 +21,7 @@ from proxy.features.sql_location.delayed_responses import DelayedRegisterRespons
 from proxy.limits.counters import REJECTED_DURING_SHUTDOWN
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.transaction.states import TransactionState
-from workers.udp.draining import RetiringWorkerCallIdPublisher
+from workers.udp.draining import DrainingCallRegistry
 
 if TYPE_CHECKING:
     from proxy.api.request import Policy
@@ -85,7 +85,7 @@ class WorkerLifecycle:
         """
         self.worker_table.report_phase(self.worker_index, WorkerPhase.READY)
         while True:
-            command = self.worker_table.get_command(self.worker_index)
+            command = self.worker_table.get_supervisor_command(self.worker_index)
             # after reading the command, so a committed revision is applied before serving
             self.process_context.heartbeat()
             if command is not WorkerCommand.INITIALIZE:
@@ -98,10 +98,10 @@ class WorkerLifecycle:
         for fd, _ in self.supervisor_fd_poller.poll(timeout_ms):
             if fd == self.process_context.supervisor_liveness_fd:
                 return False
-            self.clear_wakeup()
+            self.reset_supervisor_eventfd()
         return True
 
-    def clear_wakeup(self) -> None:
+    def reset_supervisor_eventfd(self) -> None:
         """Reset the eventfd through which the supervisor signals new commands."""
         with suppress(BlockingIOError):
             os.eventfd_read(self.process_context.stop_fd)
@@ -112,8 +112,8 @@ class WorkerLifecycle:
         """Execute and acknowledge the supervisor's current command. Return False if the worker must
         exit.
         """
-        version = self.worker_table.commands_version
-        command = self.worker_table.get_command(self.worker_index)
+        version = self.worker_table.latest_command_number
+        command = self.worker_table.get_supervisor_command(self.worker_index)
         if command is not self.current_supervisor_command:
             previous, self.current_supervisor_command = self.current_supervisor_command, command
             if previous is WorkerCommand.INITIALIZE and command is not WorkerCommand.EXIT:
@@ -134,7 +134,7 @@ class WorkerLifecycle:
             self._report_drain_progress()
         if version != self.seen_worker_table_version:
             self.seen_worker_table_version = version
-            self.worker_table.ack_commands_version(self.worker_index, version)
+            self.worker_table.acknowledge_supervisor_commands(self.worker_index, version)
         return True
 
     def _start_serving(self) -> None:
@@ -150,7 +150,7 @@ class WorkerLifecycle:
                 self.process_context.predecessor_last_heartbeat_at, time.monotonic() - waited_s
             )
         drop_baseline = self.counter_publisher.start_counting_kernel_drops(
-            self.worker_table.socket_drop_baseline(self.worker_index)
+            self.worker_table.last_kernel_drop_count(self.worker_index)
         )
         self.worker_table.set_socket_drop_baseline(self.worker_index, drop_baseline)
         self.worker_table.report_phase(self.worker_index, WorkerPhase.SERVING)
@@ -176,11 +176,11 @@ class WorkerLifecycle:
         dispatch.call_id_shard_table = dispatch.call_id_shard_table.copy()
         draining_calls = self.process_context.tables.calls_of_draining_workers[self.worker_index]
         assert draining_calls is not None
-        self.event_loop.call_id_publisher_while_draining = RetiringWorkerCallIdPublisher(
+        self.event_loop.call_id_publisher_while_draining = DrainingCallRegistry(
             draining_calls, self.worker.transaction_layer
         )
         self.event_loop.once_per_second_tasks.append(
-            self.event_loop.call_id_publisher_while_draining.remove_finished_calls_from_shared_set
+            self.event_loop.call_id_publisher_while_draining.remove_finished_calls
         )
 
     def on_worker_table_change(self) -> None:
@@ -197,12 +197,12 @@ class WorkerLifecycle:
             [
                 item
                 for item in self.draining_workers
-                if worker_table.get_command(item.worker_index) is WorkerCommand.DRAIN
+                if worker_table.get_supervisor_command(item.worker_index) is WorkerCommand.DRAIN
                 and worker_table.generation(item.worker_index) < generation
             ]
         )
         if self.current_supervisor_command in _COMMANDS_THAT_START_DRAINING:
-            retained_listeners = worker_table.listeners_kept_while_draining(self.worker_index)
+            retained_listeners = worker_table.listener_mask_of_draining_worker(self.worker_index)
             self._set_sockets_to_read(
                 [
                     item

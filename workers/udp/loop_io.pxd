@@ -19,4 +19,4 @@ cdef class BatchSocket:
     cpdef int receive(
         self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch, int limit
     ) except -1
-    cpdef send(self, list outbox, list failed)
+    cpdef send(self, list outbox, list failed_entries)

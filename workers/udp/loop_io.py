@@ -78,9 +78,9 @@ class BatchSocket:
         raise NotImplementedError
 
     def send(
-        self, outbox: list[QueuedOutgoingDatagram], failed: list[QueuedOutgoingDatagram]
+        self, outbox: list[QueuedOutgoingDatagram], failed_entries: list[QueuedOutgoingDatagram]
     ) -> None:
-        """Send the entries of `outbox`, and append those that fail permanently to `failed`."""
+        """Send `outbox`, and append the entries that fail permanently to `failed_entries`."""
         raise NotImplementedError
 
     def discard_queued(self) -> int:

@@ -107,11 +107,11 @@ class MediaRelayListUpdater:
         self._media_anchoring_feature = MediaAnchor(worker, self._relay_client)
         install_media(worker, self._media_anchoring_feature)
 
-    def set_relays_and_hold_music(self, sets: MediaRelaySets, music: str) -> None:
+    def configure_media_relays(self, relay_sets: MediaRelaySets, hold_music_path: str) -> None:
         """Set the media relay sets to use for new calls, and the path of the music on hold file."""
-        self._media_anchoring_feature.music_on_hold_path = music
+        self._media_anchoring_feature.music_on_hold_path = hold_music_path
         self._media_anchoring_feature.relays_with_playback_error.clear()
-        self._relay_sets = sets
+        self._relay_sets = relay_sets
         self._partly_disabled_set_relay_pairs = None
         self.tick()
 

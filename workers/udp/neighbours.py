@@ -33,7 +33,7 @@ OPTIONS_AND_REGISTER_COUNTER_IDS: Final = tuple(
 )
 
 
-class NeighbourWorkerSocketWatcher:
+class SocketWorkStealer:
     """Makes an idle worker also read the sockets of the next worker, while traffic is low. A
     datagram on those sockets then wakes whichever of the two workers is asleep. This lowers latency
     if the other worker's CPU is busy.
@@ -49,7 +49,7 @@ class NeighbourWorkerSocketWatcher:
             self.last_stateless_request_count
         ) = 0
 
-    def start_or_stop_watching(self, is_serving: bool) -> None:
+    def update_watched_sockets(self, is_serving: bool) -> None:
         """Start or stop reading a neighbouring worker's sockets in addition to this worker's own.
 
         Two readers per socket reduce latency, but are used only at low traffic and while this
@@ -64,7 +64,7 @@ class NeighbourWorkerSocketWatcher:
         stateless_requests = sum(
             counters.get(counter) for counter in OPTIONS_AND_REGISTER_COUNTER_IDS
         )
-        should_watch = is_serving and should_read_neighbour_sockets(
+        should_watch = is_serving and should_read_next_workers_sockets(
             bool(self.loop.other_worker_sockets_by_fd),
             iterations - self.last_loop_iteration_count,
             datagrams - self.last_datagram_count,
@@ -91,7 +91,7 @@ class NeighbourWorkerSocketWatcher:
             self.loop.other_worker_sockets_by_fd, self.loop.readable_other_worker_sockets = {}, []
 
 
-def should_read_neighbour_sockets(
+def should_read_next_workers_sockets(
     is_watching: bool, iterations: int, datagrams: int, stateless_requests: int
 ) -> bool:
     """Return True if this worker should also read the sockets of the worker that follows it.

@@ -18,12 +18,12 @@ from proxy.api.policy_tasks import PolicyEventHandlers
 from proxy.api.worker import create_worker_context
 from proxy.constants import TCP, TRANSPORT_NAMES, UDP
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.large_requests import LargeRequestTcpSelector
+from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.features.auth.required_tables import RejectUntilTablesLoaded
+from proxy.features.auth.required_tables import DatabaseReadinessGate
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.home_nodes.forwarding import HomeNodeRouter
+from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.media.anchoring import MediaAnchor
@@ -35,7 +35,7 @@ from proxy.limits.counters import IPC_MESSAGES_LOST_TO_FULL_INBOX
 from proxy.shm.location_table import LocationTable
 from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, publish_health_value
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
-from proxy.shm.policy_events import publish_events_handled_by_policy
+from proxy.shm.policy_events import publish_subscribed_event_names
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from proxy.shm.worker_table import WorkerCommand
@@ -46,31 +46,31 @@ from proxy.transaction.timers import TimerConfig
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.dialogs import enable_dialog_tracking
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
 from workers.settings.policy_script import RoutingScript, run_script
 from workers.system import allocator, memory, priority
 from workers.system.memory import MemoryTrimmer
-from workers.tables.location import create_private_location_table
+from workers.tables.location import create_process_local_location_table
 from workers.udp.authentication import setup_database_access
 from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
-from workers.udp.gateways import GatewayUpdater
+from workers.udp.gateways import GatewayConfigUpdater
 from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.loop_io import Poller
 from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.nat_pinger import NatPinger
-from workers.udp.neighbours import NeighbourWorkerSocketWatcher
+from workers.udp.neighbours import SocketWorkStealer
 from workers.udp.overload import OverloadLogger, random_salt_for_load_shedding
-from workers.udp.request_recovery import StoredRequestRecovery
+from workers.udp.request_recovery import RequestRecoveryAfterCrash
 from workers.udp.resolver import DnsResolver, SocketStateCallback
 from workers.udp.revision import WorkerConfigRevision
-from workers.udp.scheduling import CpuSchedulingPolicySwitch
+from workers.udp.scheduling import CpuSchedulerTuner
 from workers.udp.socket_filter import LoadSheddingSocketFilter
-from workers.udp.stream_sender import StreamSender, on_request_unsent
-from workers.udp.tracing import TraceTapInstaller
+from workers.udp.stream_sender import StreamSender, on_request_send_failed
+from workers.udp.tracing import SipTraceController
 
 _MAX_SHUTDOWN_ITERATIONS = 1_000
 _IDLE_TIME_BEFORE_LONG_SLEEP_S = 1.0  # idle time after which the worker sleeps longer
@@ -145,9 +145,7 @@ class UdpWorker:
             self._install_policy,
         )
         next_sockets = wrap_datagram_sockets(process_context.other_worker_sockets_by_fd)
-        self.next_worker_socket_watcher = NeighbourWorkerSocketWatcher(
-            next_sockets, self.loop, self.poller
-        )
+        self.next_worker_socket_watcher = SocketWorkStealer(next_sockets, self.loop, self.poller)
         self._setup_features(revision)
         process_context.reload_prepare_callback = self.prepare_reload
 
@@ -177,7 +175,7 @@ class UdpWorker:
 
     def _schedule_once_per_second_tasks(self) -> None:
         """Schedule the once-a-second tasks that every worker has."""
-        tracing = TraceTapInstaller(
+        tracing = SipTraceController(
             self.process_context, self.worker_context, self.loop.traffic_stats
         )
         self.loop.once_per_second_tasks.extend(
@@ -185,15 +183,15 @@ class UdpWorker:
                 self.counter_publisher.copy_counters_to_shared_memory,
                 self._trim_memory,
                 self._release_old_policies,
-                tracing.update_tap,
+                tracing.apply_active_traces,
             ]
         )
 
     def _setup_gateways(self) -> None:
-        """Create the worker's `GatewayUpdater`, which applies changed gateway definitions once a
-        second.
+        """Create the worker's `GatewayConfigUpdater`, which applies changed gateway definitions
+        once a second.
         """
-        self.gateways = GatewayUpdater(
+        self.gateways = GatewayConfigUpdater(
             self.process_context, self.worker_context, self.media_relay_updater
         )
         self.loop.once_per_second_tasks.append(self.gateways.tick)
@@ -241,7 +239,7 @@ class UdpWorker:
         self.loop.timeout_check_callbacks.append(
             NatPinger(self.process_context, self.worker_context, self.loop).tick
         )
-        self.worker_context.features[HomeNodeRouter] = build_router_via_registering_node(
+        self.worker_context.features[RegistrarNodeRouter] = build_registrar_node_router(
             self.process_context, self.worker_context.branch_and_route_signer
         )
         self.stored_requests = self.worker_context.features[RequestStore] = RequestStore(
@@ -256,9 +254,11 @@ class UdpWorker:
             self.worker_context.open_connection_tables = streams.flow_tables
             limit = self.process_context.config.streams.udp_bytes
             if limit and TRANSPORT_NAMES[TCP] in self.worker_context.server_identity.transports:
-                self.worker_context.tcp_selector_for_large_requests = LargeRequestTcpSelector(limit)
+                self.worker_context.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(
+                    limit
+                )
             self.loop.stream_sender = StreamSender(streams)
-            on_unsent = partial(on_request_unsent, self.worker_context)
+            on_unsent = partial(on_request_send_failed, self.worker_context)
             self.worker_context.internal_message_handlers[
                 int(InternalMessage.REQUEST_SEND_FAILED)
             ] = on_unsent
@@ -272,9 +272,7 @@ class UdpWorker:
         )
         storage = process_context.config.storage
         if storage.required_tables and storage.urls:  # before sql-only, which starts the policy
-            worker.features[RejectUntilTablesLoaded] = RejectUntilTablesLoaded(
-                storage.required_tables
-            )
+            worker.features[DatabaseReadinessGate] = DatabaseReadinessGate(storage.required_tables)
         sql_only_client = _setup_sql_only_location_client(
             process_context, worker, self.storage_client
         )
@@ -314,7 +312,7 @@ class UdpWorker:
         self.policy_script = revision.policy_script
         self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
         self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
-        publish_events_handled_by_policy(
+        publish_subscribed_event_names(
             self.process_context.tables.periodic_task_runs, self.policy_script.on_event
         )
         reads_subscribers = (
@@ -336,7 +334,7 @@ class UdpWorker:
             self.policy_script.on_request
         )
         self.loop.proxy_core.policy_rewrites_caller_id = self.policy_script.may_rewrite_from_header
-        self.loop.proxy_core.set_policy_gets_acks(self.policy_script.handles_acks)
+        self.loop.proxy_core.set_ack_routing_by_policy(self.policy_script.handles_acks)
 
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""
@@ -373,36 +371,36 @@ class UdpWorker:
         self.wait_for_initial_data()
         if not lifecycle.wait_until_started():
             return 0
-        recovery = StoredRequestRecovery(process_context, loop.proxy_core, self.stored_requests)
+        recovery = RequestRecoveryAfterCrash(process_context, loop.proxy_core, self.stored_requests)
         recovery.resume_orphaned_requests()
         loop.timeout_check_callbacks.append(recovery.tick)
-        scheduling = CpuSchedulingPolicySwitch(loop.counters, set_batch_scheduling_and_huge_pages)
+        scheduling = CpuSchedulerTuner(loop.counters, tune_process_for_throughput)
         loop.run_iteration()
         while True:
             if self.worker_context.now - last_checked_at >= HEARTBEAT_INTERVAL_S:
                 last_checked_at = self.worker_context.now
                 process_context.heartbeat()
-                scheduling.update()
+                scheduling.adapt_to_load()
                 keeps_running = lifecycle.execute_supervisor_command()
-                self.next_worker_socket_watcher.start_or_stop_watching(
+                self.next_worker_socket_watcher.update_watched_sockets(
                     lifecycle.current_supervisor_command is WorkerCommand.SERVE
                 )
                 if not keeps_running:
                     return self.finish_and_exit()
-                loop.max_next_sleep_s = self.max_sleep_s()
-            ready = loop.run_until_unhandled_event_or_heartbeat(last_checked_at)
+                loop.max_next_sleep_s = self.max_idle_between_heartbeats_s()
+            ready = loop.run_until_heartbeat_or_control_event(last_checked_at)
             for fd, events in ready:
                 if fd == process_context.supervisor_liveness_fd:
                     return 0
                 if fd == process_context.stop_fd:
-                    lifecycle.clear_wakeup()
+                    lifecycle.reset_supervisor_eventfd()
                     last_checked_at = -HEARTBEAT_INTERVAL_S
                 elif fd in self.watched_fds:
                     self.on_socket_event(fd, events)
             if ready:
                 loop.run_iteration()
 
-    def max_sleep_s(self) -> float:
+    def max_idle_between_heartbeats_s(self) -> float:
         """Return the maximum idle sleep in seconds; it is longer when no timeouts are pending."""
         worker, config = self.worker_context, self.process_context.config
         table, delayed = (
@@ -461,7 +459,7 @@ class UdpWorker:
             if not self.lifecycle.wait_for_supervisor(_STARTUP_POLL_INTERVAL_MS):
                 return
             if (
-                self.lifecycle.worker_table.get_command(self.lifecycle.worker_index)
+                self.lifecycle.worker_table.get_supervisor_command(self.lifecycle.worker_index)
                 is WorkerCommand.EXIT
             ):
                 return
@@ -492,7 +490,7 @@ class UdpWorker:
         if tracker is not None:
             self.loop.timeout_check_callbacks.append(tracker.store.retry_failed_commits)
             self.loop.once_per_second_tasks.append(
-                partial(self.dialog_state_logger.sync_with_log_level, tracker)
+                partial(self.dialog_state_logger.enable_if_debug_level, tracker)
             )
 
     def watch_socket(self, fd: int, readable: bool, writable: bool) -> None:
@@ -536,7 +534,7 @@ def create_task_scheduler(
     cluster_state = process_context.tables.cluster_state
 
     def is_active_for_tag(tag: str) -> bool:
-        return cluster_state is None or cluster_state.is_active_for_tag(tag.encode())
+        return cluster_state is None or cluster_state.is_sharing_tag_active_here(tag.encode())
 
     runs = PeriodicTaskCoordinator(
         process_context.tables.periodic_task_runs, process_context.process_table_row
@@ -568,15 +566,15 @@ def _select_location_table(process_context: ChildProcessContext) -> LocationTabl
     stored only in the database, return a scratch table private to this worker.
     """
     if process_context.config.storage.mode == SQL_ONLY:
-        return create_private_location_table(
+        return create_process_local_location_table(
             process_context.config, f"worker-{process_context.index + 1}"
         )
     return process_context.tables.location
 
 
-def build_router_via_registering_node(
+def build_registrar_node_router(
     process_context: ChildProcessContext, signer: BranchAndRouteSigner
-) -> HomeNodeRouter | None:
+) -> RegistrarNodeRouter | None:
     """Create the router that forwards a request via the cluster node at which the phone registered.
 
     That node is called the contact's home node. Return None if `[cluster] homes` lists no other
@@ -589,7 +587,7 @@ def build_router_via_registering_node(
                 own_home = address.encode()
             else:
                 peer_homes.update(dict.fromkeys(nodes, address.encode()))
-    return HomeNodeRouter(signer, own_home, peer_homes) if peer_homes else None
+    return RegistrarNodeRouter(signer, own_home, peer_homes) if peer_homes else None
 
 
 def _find_draining_workers(process_context: ChildProcessContext) -> list[DrainingWorker]:
@@ -657,7 +655,7 @@ def setup_delayed_register_responses(
 
 
 def create_http_lookup_client(
-    process_context: ChildProcessContext, mailbox: Mailbox, worker: WorkerContext
+    process_context: ChildProcessContext, mailbox: IpcMailbox, worker: WorkerContext
 ) -> HttpLookupClient:
     """Create the client that passes the policy's HTTP requests to the `lookups` child process,
     which performs them.
@@ -676,11 +674,12 @@ def create_http_lookup_client(
 
 
 def create_resolver(
-    process_context: ChildProcessContext, watch: SocketStateCallback
+    process_context: ChildProcessContext, register_socket_with_poller: SocketStateCallback
 ) -> DnsResolver:
     """Create the DNS resolver, limited to the address families and transports of the listeners.
 
-    The resolver calls `watch` to tell the event loop which of its sockets to poll.
+    The resolver calls `register_socket_with_poller` to tell the event loop which of its sockets to
+    poll.
     """
     settings = process_context.config.resolver
     streams = (
@@ -693,11 +692,11 @@ def create_resolver(
         timeout=settings.timeout_seconds,
         families=sorted({6 if listener.is_v6 else 4 for listener in process_context.listeners}),
         transports=sorted({UDP, *(stream.transport for stream in streams)}),
-        on_socket=watch,
+        on_socket=register_socket_with_poller,
     )
 
 
-def set_batch_scheduling_and_huge_pages(is_enabled: bool) -> None:
+def tune_process_for_throughput(is_enabled: bool) -> None:
     """Tune this process for throughput if `is_enabled`, by using batch scheduling (SCHED_BATCH) and
     huge pages. Otherwise tune it for low latency, by turning both off.
     """

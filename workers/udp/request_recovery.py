@@ -11,7 +11,7 @@ from proxy.constants import SIP_PORT
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.takeover import (
-    CallTakeover,
+    CallSetupFailover,
     resume_stored_request,
 )
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
@@ -20,7 +20,7 @@ from proxy.features.stored_requests.request_store import (
     StoredRequest,
     stored_request_key,
 )
-from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
+from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
@@ -34,7 +34,7 @@ EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
 _MAX_CLUSTER_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never become synced
 
 
-class StoredRequestRecovery:
+class RequestRecoveryAfterCrash:
     """The component that resumes requests left behind by a crashed worker or a failed node.
 
     It resumes calls that were still being set up, if they have a dialog record. It also resumes
@@ -62,12 +62,12 @@ class StoredRequestRecovery:
             self.virtual_ip_watcher = VirtualIpWatcher(
                 proxy_core, self.cluster_state, addresses, self._on_sharing_tag_change
             )
-        self.orphaned_call_takeover: CallTakeover | None = None
+        self.orphaned_call_takeover: CallSetupFailover | None = None
         if CallTracker in proxy_core.worker.features:
             proxy_core.worker.features[
                 CallTracker
             ].bridged_calls.resume_transfer_callback = partial(resume_transfer, proxy_core)
-            self.orphaned_call_takeover = CallTakeover(
+            self.orphaned_call_takeover = CallSetupFailover(
                 proxy_core, request_store.worker_pid, self._is_call_owned_by_this_worker
             )
             self.orphaned_call_takeover.virtual_ip_watcher = self.virtual_ip_watcher
@@ -132,7 +132,7 @@ class StoredRequestRecovery:
 
     def _resume(self, row: StoredRequest) -> None:
         if row.is_fallback_response:
-            self.request_store.send_fallback_response(row)
+            self.request_store.send_stored_failure_response(row)
             return
         request, source = parse(row.raw_message), address_from_sockaddr(row.source_sockaddr)
         expires_at = self.request_store.stored_request_expiry(stored_request_key(request))
@@ -152,7 +152,7 @@ class StoredRequestRecovery:
         if self.cluster_state is None:
             is_responsible = is_own_node
         else:
-            is_responsible = self.cluster_state.is_responsible_for_record(
+            is_responsible = self.cluster_state.is_this_node_responsible(
                 self.sharing_tag, row.owner_node
             )
         is_other_worker = is_own_node and row.owner_pid != self.request_store.worker_pid
@@ -161,7 +161,7 @@ class StoredRequestRecovery:
     def _expiry_cutoffs(self) -> BindingExpiryCutoffs:
         now = int(time.time())
         if self.cluster_state is None:
-            return standalone_expiry_cutoffs(self.process_context.config.node.id, now)
+            return expiry_cutoffs_without_cluster(self.process_context.config.node.id, now)
         node, grace, tombstone_cutoff = self.cluster_state.expiry_cutoffs(self.sharing_tag)
         return BindingExpiryCutoffs(node, now, grace, tombstone_cutoff)
 

@@ -10,12 +10,12 @@ from proxy.api.worker import configure_for_policy
 from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
-from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.counters import DATAGRAMS_FROM_BANNED_SOURCES, SOURCES_EVICTED_FROM_FLOOD_TABLE
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.policy_counters import PolicyCounters
 from workers.runtime.bans import SourceBanManager, create_ban_manager
-from workers.runtime.dialogs import dialog_rules_from_config
+from workers.runtime.dialogs import dialog_tracking_settings_from_config
 from workers.settings.registrar_rules import (
     advertised_addresses,
     build_registrar_rules,
@@ -75,7 +75,7 @@ class WorkerConfigRevision:
             self.policy_script.uses_topology_hiding,
             self.policy_script.uses_transfers,
         )
-        worker.features[ProtectedAddresses].set_cluster_hosts(_peer_hosts(process_context))
+        worker.features[GatewayAndTrustedAddresses].set_cluster_hosts(_peer_hosts(process_context))
         apply_worker_limits(config, worker)
         worker.load_shedder.apply_settings(build_overload_rules(config))
         services = worker.features[PolicyServices]
@@ -93,7 +93,9 @@ class WorkerConfigRevision:
         for sock in loop.sockets:
             sock.anycast_router = anycast_router
         if worker.dialog_tracker is not None:
-            worker.dialog_tracker.store.rules = dialog_rules_from_config(process_context)
+            worker.dialog_tracker.store.rules = dialog_tracking_settings_from_config(
+                process_context
+            )
         apply_auth_settings(process_context, worker)
 
 

@@ -22,7 +22,7 @@ _HIGH_LOAD_MESSAGES_PER_ITERATION: Final = 6
 _LOW_LOAD_MESSAGES_PER_ITERATION: Final = 5
 
 
-class CpuSchedulingPolicySwitch:
+class CpuSchedulerTuner:
     """Switches a worker to the kernel's SCHED_BATCH policy while its load is high. It calls
     `sched_batch_setter` with True when the load becomes high, and with False when it is low again.
     """
@@ -33,7 +33,7 @@ class CpuSchedulingPolicySwitch:
         self._uses_sched_batch = False
         self._previous_message_count, self._previous_loop_iteration_count = self._read_counters()
 
-    def update(self) -> None:
+    def adapt_to_load(self) -> None:
         """Compute the average number of messages per event loop iteration since the previous call,
         and switch to or from batch scheduling if the load has become high or low. Called on each
         heartbeat.

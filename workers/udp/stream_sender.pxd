@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.flows cimport FlowTables
-from proxy.shm.inbox cimport Inbox
+from proxy.shm.inbox cimport InterProcessQueue
 from proxy.sip.address cimport Address
 from proxy.streams.header_scan cimport is_response
 from workers.system.wakeups cimport wake_inbox_owners
@@ -18,9 +18,11 @@ cdef class StreamSender:
     cdef readonly dict processes_to_wake
     cdef list deferred_responses
     @cython.locals(datagrams=list, entry=tuple, address=Address, data=bytes)
-    cpdef list send_requests(self, list outbox, list failed)
+    cpdef list send_requests(self, list outbox, list failed_entries)
     @cython.locals(responses=list)
-    cpdef send_responses(self, list failed)
-    @cython.locals(address=Address, fallback=Address, flow=uint64_t, process_index=int, inbox=Inbox)
-    cdef queue_for_streams_process(self, tuple entry, list failed)
+    cpdef send_responses(self, list failed_entries)
+    @cython.locals(
+        address=Address, fallback=Address, flow=uint64_t, process_index=int, inbox=InterProcessQueue
+    )
+    cdef queue_for_connection_owner(self, tuple outbox_entry, list failed_entries)
     cdef int _select_streams_process(self, Address address) except -2

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.shm.inbox cimport Inbox
+from proxy.shm.inbox cimport InterProcessQueue
 from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address
 from proxy.tracing.selection cimport TraceSelector
@@ -11,7 +11,7 @@ cdef long long _SECOND_NS, _MIN_TIMESTAMP_INCREMENT_NS
 
 @cython.final
 cdef class TraceTap:
-    cdef readonly Inbox tracer_inbox
+    cdef readonly InterProcessQueue tracer_inbox
     cdef readonly TraceSelector trace_selector
     cdef readonly tuple listener_sockaddrs
     cdef readonly Counters counters

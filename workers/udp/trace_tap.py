@@ -6,7 +6,7 @@ import time
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import counters as counter_ids
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
 from proxy.tracing import traces
@@ -28,7 +28,7 @@ class TraceTap:
 
     def __init__(
         self,
-        tracer_inbox: Inbox,
+        tracer_inbox: InterProcessQueue,
         trace_selector: TraceSelector,
         listener_sockaddrs: tuple[bytes, ...],
         counters: Counters,
@@ -53,7 +53,7 @@ class TraceTap:
                 or data[0] < _LOWEST_FIRST_BYTE_OF_SIP_MESSAGE
             ):
                 continue
-            trace_mask = self.trace_selector.matching_trace_mask(data, sockaddr)
+            trace_mask = self.trace_selector.bitmask_of_matching_traces(data, sockaddr)
             if trace_mask == 0 or received_ns == 0:
                 continue
             if dropped or not self._queue_copy_for_tracer(
@@ -69,7 +69,7 @@ class TraceTap:
         for data, address, listener, _ in outbox:
             if data[0] < _LOWEST_FIRST_BYTE_OF_SIP_MESSAGE:
                 continue
-            trace_mask = self.trace_selector.matching_trace_mask(data, address.sockaddr)
+            trace_mask = self.trace_selector.bitmask_of_matching_traces(data, address.sockaddr)
             if trace_mask == 0:
                 continue
             if dropped or not self._queue_copy_for_tracer(

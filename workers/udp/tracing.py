@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from workers.udp.traffic import TrafficStats
 
 
-class TraceTapInstaller:
+class SipTraceController:
     """Turns the copying of a worker's SIP messages to the tracer on and off.
 
     A `TraceTap` is installed only while at least one trace is active.
@@ -41,17 +41,17 @@ class TraceTapInstaller:
 
     def _on_traces_changed(self, data: bytes) -> None:
         """Handle the notification from the tracer process that a SIP trace has started or ended."""
-        self.update_tap()
+        self.apply_active_traces()
 
-    def update_tap(self) -> None:
+    def apply_active_traces(self) -> None:
         """Update which SIP messages this worker copies to the tracer; called once a second.
 
         The `TraceTap` is rebuilt only if the active traces or the listeners have changed.
         """
         identity = self.worker.server_identity
-        if self.applied_trace_list_version == (self.active_traces.write_count, identity):
+        if self.applied_trace_list_version == (self.active_traces.modification_count, identity):
             return
-        self.applied_trace_list_version = (self.active_traces.write_count, identity)
+        self.applied_trace_list_version = (self.active_traces.modification_count, identity)
         traces, current_tap = (
             decode_traces(self.active_traces.read()),
             self.traffic_stats.sip_trace_tap,

@@ -24,7 +24,7 @@ cdef int LATENCY_CATEGORY_BY_METHOD[15]
 cdef long long BUCKET_BOUNDS_US[14]
 
 @cython.locals(p=Bytes, index=int)
-cpdef int method_index(bytes data) except -1
+cpdef int counter_index_of_sip_method(bytes datagram) except -1
 @cython.locals(p=Bytes, code=int)
 cpdef int status_code_of(bytes data) except -1
 @cython.locals(bucket=int)

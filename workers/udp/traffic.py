@@ -60,13 +60,13 @@ for position, bound_us in enumerate(measures.HISTOGRAM_BUCKET_BOUNDS_US):
     BUCKET_BOUNDS_US[position] = bound_us
 
 
-def method_index(data: bytes) -> int:
+def counter_index_of_sip_method(datagram: bytes) -> int:
     """Return the statistics index of a request's method, without parsing the request.
 
     The method is recognized by its first three letters and its length.
     """
-    p = data
-    if len(data) < _MAX_METHOD_NAME_BYTES:
+    p = datagram
+    if len(datagram) < _MAX_METHOD_NAME_BYTES:
         return _OTHER_METHOD_INDEX
     index = METHOD_BY_FIRST_BYTE[p[0]]
     while index < _OTHER_METHOD_INDEX and FIRST_BYTES[index] == p[0]:
@@ -120,7 +120,7 @@ class TrafficStats:
                 self.counters.add(_RECEIVED_RESPONSE_COUNTERS_BASE + code, 1)
                 self.received_count_by_latency_category[_LATENCY_CATEGORY_RESPONSE] += 1
             elif listener != LISTENER_ID_FOR_IPC_MESSAGES:
-                method = method_index(data)
+                method = counter_index_of_sip_method(data)
                 self.counters.add(_RECEIVED_REQUEST_COUNTERS_BASE + method, 1)
                 self.received_count_by_latency_category[LATENCY_CATEGORY_BY_METHOD[method]] += 1
         if self.sip_trace_tap is not None:
@@ -140,7 +140,9 @@ class TrafficStats:
             if code:
                 self.counters.add(_SENT_RESPONSE_COUNTERS_BASE + code, 1)
             else:
-                self.counters.add(_SENT_REQUEST_COUNTERS_BASE + method_index(data), 1)
+                self.counters.add(
+                    _SENT_REQUEST_COUNTERS_BASE + counter_index_of_sip_method(data), 1
+                )
         if self.sip_trace_tap is not None:
             self.sip_trace_tap.trace_sent(outbox)
 

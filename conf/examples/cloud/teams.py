@@ -6,13 +6,13 @@ import sipherd
 @sipherd.on_request("OPTIONS")
 async def ping(request: sipherd.Request) -> None:
     """Reply 200 to an OPTIONS ping from Teams or the carrier, and 403 to any other OPTIONS."""
-    request.reply(200 if request.gateway and not is_spoofable(request) else 403)
+    request.reply(200 if request.gateway and not is_teams_source_without_tls(request) else 403)
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def on_invite(request: sipherd.Request) -> None:
     """Route a call from Teams to the carrier, and a call from the carrier to Teams."""
-    if not request.gateway or is_spoofable(request):
+    if not request.gateway or is_teams_source_without_tls(request):
         request.reply(403)
     elif is_from_teams(request) and not is_transfer(request):
         if not request.create_dialog():  # with a full table, this could be an untracked transfer
@@ -27,11 +27,11 @@ async def call(request: sipherd.Request) -> None:
 
 
 @sipherd.on_in_dialog()
-async def in_dialog(request: sipherd.Request) -> None:
+async def on_in_dialog_request(request: sipherd.Request) -> None:
     """Transfer the call on a REFER from Teams, and reject any other REFER. The server relays the
     other in-dialog requests by itself, unless they are rejected here as spoofable.
     """
-    if is_spoofable(request):
+    if is_teams_source_without_tls(request):
         request.reply(403)
     elif request.method == "REFER":
         if is_from_teams(request):
@@ -45,7 +45,7 @@ def is_from_teams(request: sipherd.Request) -> bool:
     return request.gateway is not None and request.gateway.name.startswith("teams")
 
 
-def is_spoofable(request: sipherd.Request) -> bool:
+def is_teams_source_without_tls(request: sipherd.Request) -> bool:
     """Return True if a request comes from a Teams IP address but not over TLS. Such a request is
     not trusted, because a UDP source address can be forged.
     """

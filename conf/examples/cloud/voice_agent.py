@@ -13,7 +13,7 @@ async def ping(request: sipherd.Request) -> None:
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def on_invite(request: sipherd.Request) -> None:
     """Route a carrier's INVITE to the AI voice agent. If the voice agent transfers the call, route
     the INVITE of the transfer to a staff number.
     """
@@ -31,7 +31,7 @@ async def call(request: sipherd.Request) -> None:
 
 @sipherd.on_in_dialog("REFER")
 async def refer(request: sipherd.Request) -> None:
-    """Accept a REFER only from the voice agent; the handler `call` then routes the transfer."""
+    """Accept a REFER only from the voice agent; `on_invite` then routes the transfer."""
     if request.gateway and request.gateway.name == "agent":
         await request.transfer()
     else:

@@ -14,7 +14,7 @@ E164_NUMBER_PATTERN = re.compile(r"\+[1-9][0-9]{6,14}")
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def on_invite(request: sipherd.Request) -> None:
     """Send an authenticated user's call to a carrier."""
     if not request.is_for_us:
         request.reply(403, "Relay Forbidden")

@@ -16,7 +16,7 @@ MAX_CALL_SECONDS = 4 * 3600
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def on_invite(request: sipherd.Request) -> None:
     """Send an authenticated user's call to a carrier, if the account has credit."""
     if not request.is_for_us:
         request.reply(403, "Relay Forbidden")

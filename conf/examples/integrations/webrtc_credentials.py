@@ -20,7 +20,7 @@ SECRET = os.environ.get("WEBRTC_SECRET", "").encode()
 USERNAME_PATTERN = re.compile(r"(\d{1,12}):([\w.+-]+)", re.ASCII)
 
 
-def user_of(username: str) -> str | None:
+def parse_ephemeral_username(username: str) -> str | None:
     """Return the SIP user from a username of the form "<expiry time>:<user>". Return None if the
     username is malformed or has expired.
     """
@@ -31,7 +31,7 @@ def user_of(username: str) -> str | None:
 @sipherd.password_source
 async def find_password(server: sipherd.Server, username: str, realm: str) -> str | None:
     """Compute the password that the web application has issued for a username."""
-    if not SECRET or user_of(username) is None:
+    if not SECRET or parse_ephemeral_username(username) is None:
         return None
     return base64.b64encode(hmac.digest(SECRET, username.encode(), "sha1")).decode()
 
@@ -43,7 +43,7 @@ async def route(request: sipherd.Request) -> None:
         request.reply(403, "Relay Forbidden")
     elif account := await request.authorize(check_user=False):
         # Passwords are cached, so the expiry is checked again for every request.
-        user = user_of(account.name)
+        user = parse_ephemeral_username(account.name)
         address = request.to_uri if request.method == "REGISTER" else request.from_uri
         if user is None or str(address) != f"sip:{user}@{account.domain}":
             request.reply(403)

@@ -11,7 +11,7 @@ _MAX_CALLS_PER_NUMBER = 1_000_000
 
 
 @sipherd.on_request("INVITE")
-async def call(request: sipherd.Request) -> None:
+async def on_invite(request: sipherd.Request) -> None:
     number = request.uri.user
     gateway: object = None
     if LOOKUP_BACKEND == "sql":

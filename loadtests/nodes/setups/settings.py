@@ -15,16 +15,16 @@ SUBSCRIBER_NUMBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
 PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1, 231)))
 
 
-def provider_policy(statement: str = "", uses_lcr: bool = False) -> str:
-    """Return the example provider policy, with the Python `statement` executed before each call is
-    routed.
+def example_provider_policy_source(extra_python_line: str = "", uses_lcr: bool = False) -> str:
+    """Return the example provider policy, with the Python `extra_python_line` executed before each
+    call is routed.
 
     With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
     """
     policy: str = re.findall(r"^```python\n(.*?)^```", _TUTORIAL_POLICY.read_text(), re.M | re.S)[0]
-    if statement:
+    if extra_python_line:
         policy = replace_once(
-            policy, r"^    if number.startswith\(OURS\)", rf"    {statement}\n\g<0>"
+            policy, r"^    if number.startswith\(OURS\)", rf"    {extra_python_line}\n\g<0>"
         )
     if uses_lcr:
         policy = replace_once(policy, r'relay_to\("mobile" .*', "relay_to(request.routes())")

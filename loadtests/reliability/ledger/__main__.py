@@ -34,22 +34,22 @@ from typing import Final
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.agent import UserAgent, describe_message
-from loadtests.reliability.ledger.pair import ProviderPair
+from loadtests.reliability.ledger.pair import ActiveStandbyPair
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraffic
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
 
 _DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
 _INJECTOR_BY_FAULT_NAME: Final = {
-    "calm": ProviderPair.run_without_fault,
-    "move": ProviderPair.inject_virtual_ip_move,
-    "kill": ProviderPair.inject_power_loss,
-    "workers": ProviderPair.inject_worker_crashes,
-    "drain": ProviderPair.inject_graceful_shutdown,
-    "spool": ProviderPair.inject_unwritable_cdr_file,
-    "wipe": ProviderPair.inject_disk_wipe,
-    "isolate": ProviderPair.inject_node_isolation,
-    "split": ProviderPair.inject_split_brain,
+    "calm": ActiveStandbyPair.run_without_fault,
+    "move": ActiveStandbyPair.inject_virtual_ip_move,
+    "kill": ActiveStandbyPair.inject_power_loss,
+    "workers": ActiveStandbyPair.inject_worker_crashes,
+    "drain": ActiveStandbyPair.inject_graceful_shutdown,
+    "spool": ActiveStandbyPair.inject_unwritable_cdr_file,
+    "wipe": ActiveStandbyPair.inject_disk_wipe,
+    "isolate": ActiveStandbyPair.inject_node_isolation,
+    "split": ActiveStandbyPair.inject_split_brain,
 }
 _MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
 _PHONE_SOCKET_LIFETIME_S: Final = 240.0  # longer than any call
@@ -60,7 +60,7 @@ _PHONE_NUMBERS_PER_CALL: Final = 3
 _MAX_RECOVERY_TIME_PER_FAULT_S: Final = 30.0
 
 
-class UserAgentSocketDriver:
+class UserAgentEventLoop:
     """Connects the test's simulated user agents to real sockets and to the real clock."""
 
     def __init__(self, seed: int) -> None:
@@ -122,7 +122,7 @@ class UserAgentSocketDriver:
         )
 
 
-def _find_leftover_call_state(pair: ProviderPair) -> Iterator[str]:
+def _find_leftover_call_state(pair: ActiveStandbyPair) -> Iterator[str]:
     """Yield the dialogs and call counts that the nodes still have."""
     for node in pair.nodes:
         for dialog in node.ctl("dlg_list")["Dialogs"]:
@@ -138,7 +138,7 @@ def _find_leftover_call_state(pair: ProviderPair) -> Iterator[str]:
                 yield f"stuck count: {calls} for {name} on node {node.node_number}"
 
 
-def _audit_calls(network: UserAgentSocketDriver, pair: ProviderPair) -> audit.AuditResult:
+def _audit_calls(network: UserAgentEventLoop, pair: ActiveStandbyPair) -> audit.AuditResult:
     """Compare the calls that the user agents observed with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
@@ -163,7 +163,7 @@ def _audit_calls(network: UserAgentSocketDriver, pair: ProviderPair) -> audit.Au
     )
 
 
-def _inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
+def _inject_faults(pair: ActiveStandbyPair, names: list[str], seconds: float) -> None:
     """Inject the faults one after another, and let the nodes recover in between."""
     for name in names:
         print(
@@ -176,7 +176,7 @@ def _inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None
 
 
 def place_calls(
-    network: UserAgentSocketDriver, pair: ProviderPair, args: argparse.Namespace
+    network: UserAgentEventLoop, pair: ActiveStandbyPair, args: argparse.Namespace
 ) -> None:
     """Keep placing calls until the last fault has been injected and is over. Then wait until all
     calls have ended and their CDRs are written.
@@ -191,7 +191,7 @@ def place_calls(
     def is_finished() -> bool:
         if not all(call.has_ended for call in network.simulated_agents_and_calls.calls.values()):
             return False
-        return not _audit_calls(network, pair).lacks_cdrs and not any(
+        return not _audit_calls(network, pair).is_any_cdr_missing and not any(
             _find_leftover_call_state(pair)
         )
 
@@ -208,9 +208,9 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJs
     longest_s = (args.faults.count(",") + 1) * (args.seconds + _MAX_RECOVERY_TIME_PER_FAULT_S)
     with (
         NamespaceNetwork() as network,
-        closing(ProviderPair(network, directory, args.keepalived)) as pair,
-        network.in_namespace(PHONES_NAMESPACE),
-        closing(UserAgentSocketDriver(args.seed)) as agent_network,
+        closing(ActiveStandbyPair(network, directory, args.keepalived)) as pair,
+        network.enter_namespace(PHONES_NAMESPACE),
+        closing(UserAgentEventLoop(args.seed)) as agent_network,
     ):
         with ThreadPoolExecutor(1) as thread:  # the carriers must respond to health checks
             users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
 from loadtests.reliability.ledger.traffic import CALL_SCENARIOS, Call, SimulatedTraffic
-from proxy.dialog.cdr_supersession import call_key_of_cdr, cdr_precedence
+from proxy.dialog.duplicate_cdrs import call_key_of_cdr, rank_duplicate_cdr
 
 _RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.
@@ -48,7 +48,7 @@ class AuditResult(NamedTuple):
     cdrs_dropped_by_merge: int  # CDRs that `sipherd cdr merge` drops in favour of a different one
 
     @property
-    def lacks_cdrs(self) -> bool:
+    def is_any_cdr_missing(self) -> bool:
         """True if a call has no CDR, perhaps because it has not been written yet."""
         return any(violation.text == _MISSING_CDR_VIOLATION_TEXT for violation in self.violations)
 
@@ -56,7 +56,7 @@ class AuditResult(NamedTuple):
 def audit_traffic(
     traffic: SimulatedTraffic,
     cdr_files: Iterable[Path],
-    was_unreplicated: Callable[[Call], bool],
+    had_replication_outage: Callable[[Call], bool],
     was_in_split_brain: Callable[[Call], bool],
 ) -> AuditResult:
     """Compare every call with its plan and with the CDRs of all nodes.
@@ -64,14 +64,15 @@ def audit_traffic(
     Args:
         traffic: The calls, with what their parties observed.
         cdr_files: The CDR files of all nodes.
-        was_unreplicated: Tells whether a call changed just before its node was cut off. Nothing is
+        had_replication_outage: Tells whether a call changed just before its node was cut off.
+        Nothing is
             promised for such a call.
         was_in_split_brain: Tells whether both nodes handled a call while they were disconnected.
             Such a call may fail, but it must have one CDR. Its duration may start at a
             retransmitted 2xx.
     """
     all_cdrs, cdrs = read_cdrs(cdr_files), defaultdict(list)
-    merged = {call_key_of_cdr(cdr): cdr for cdr in sorted(all_cdrs, key=cdr_precedence)}
+    merged = {call_key_of_cdr(cdr): cdr for cdr in sorted(all_cdrs, key=rank_duplicate_cdr)}
     for cdr in merged.values():
         cdrs[traffic.find_call_by_dialled_uri(cdr["callee"])].append(cdr)
     violations, permitted_failures = [], 0
@@ -87,7 +88,7 @@ def audit_traffic(
             *_find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))
         ]
         faults = call_faults + cdr_faults
-        if faults and was_unreplicated(original_call):
+        if faults and had_replication_outage(original_call):
             faults, permitted_failures = [], permitted_failures + 1
         elif call_faults and was_in_split_brain(original_call):
             faults, permitted_failures = cdr_faults, permitted_failures + 1

@@ -24,13 +24,13 @@ from loadtests.reliability.ledger.traffic import (
 from workers.clusterer.keys import generate_key_pair
 from workers.control.health import HealthStatus, check_health
 from workers.storage.setup import create_tables, run_in_db_transaction
-from workers.storage.subscribers import build_password_write, write_users
+from workers.storage.subscribers import build_password_update, write_users
 
 _ROUTER_IP: Final = "192.0.2.1"
 _NODE_STATE_CHANGE_TIMEOUT_S: Final = 60.0
 
 
-class ProviderNode(Sipherd):
+class HighAvailabilityNode(Sipherd):
     """One server of the active/standby pair, with the programs that manage its virtual IP."""
 
     def __init__(self, network: NamespaceNetwork, directory: Path, node_number: int) -> None:
@@ -46,7 +46,7 @@ class ProviderNode(Sipherd):
         )
         network.run_ip_command(node_number, "route", "add", "default", "via", _ROUTER_IP)
 
-    def configure(self, peer: ProviderNode) -> None:
+    def configure(self, peer: HighAvailabilityNode) -> None:
         """Write the configuration and the policy, and create the database."""
         text = setup.build_config(self.node_number, self.directory, peer.cluster_public_key)
         self.config_path.write_text(f"{text}[workers]\nudp = 2\n{NO_LOAD_SHEDDING_TOML}")
@@ -56,7 +56,7 @@ class ProviderNode(Sipherd):
     def add_users(self, count: int) -> None:
         """Add subscribers for the first `count` phone numbers that the test calls use."""
         names = [f"{SUBSCRIBER_PREFIX}{serial:05}" for serial in range(1, count + 1)]
-        users = [build_password_write(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
+        users = [build_password_update(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
         run_in_db_transaction(
             self.database_url, lambda db: [user.value for user in write_users(db, users, False)]
         )
@@ -167,7 +167,7 @@ class ProviderNode(Sipherd):
                 process.wait()
 
 
-class ProviderPair:
+class ActiveStandbyPair:
     """An active/standby pair of servers, with a method for each fault that can be injected."""
 
     def __init__(self, network: NamespaceNetwork, directory: Path, uses_keepalived: bool) -> None:
@@ -178,7 +178,8 @@ class ProviderPair:
         for address in (f"{_ROUTER_IP}/24", PHONES_IP, *GATEWAY_IP_BY_ROLE.values()):
             network.run_ip_command(PHONES_NAMESPACE, "addr", "add", address, "dev", "br0")
         self.nodes = [
-            ProviderNode(network, directory / str(node_ip), node_ip) for node_ip in setup.NODE_IPS
+            HighAvailabilityNode(network, directory / str(node_ip), node_ip)
+            for node_ip in setup.NODE_IPS
         ]
         self.active_node, self.standby_node = self.nodes
         self._uses_keepalived = uses_keepalived
@@ -221,23 +222,25 @@ class ProviderPair:
             self.nodes, key=lambda node: not node.has_virtual_ip
         )
 
-    def _boot(self, node: ProviderNode) -> None:
+    def _boot(self, node: HighAvailabilityNode) -> None:
         node.configure_linux_bridge_port("master", "br0")
         node.spawn()
         if self._uses_keepalived:
             node.start_keepalived()
 
-    def _move_virtual_ip_to(self, node: ProviderNode) -> None:
+    def _move_virtual_ip_to(self, node: HighAvailabilityNode) -> None:
         for member in sorted(self.nodes, key=lambda member: member is node):
             member.set_virtual_ip(member is node)
         node.announce_virtual_ip()
 
-    def _simulate_keepalived_failover(self, holder: ProviderNode, delay_s: float = 0.0) -> None:
+    def _simulate_keepalived_failover(
+        self, holder: HighAvailabilityNode, delay_s: float = 0.0
+    ) -> None:
         if not self._uses_keepalived:
             time.sleep(delay_s)
             self._move_virtual_ip_to(holder)
 
-    def _power_off(self, node: ProviderNode, successor: ProviderNode) -> None:
+    def _power_off(self, node: HighAvailabilityNode, successor: HighAvailabilityNode) -> None:
         node.configure_linux_bridge_port("nomaster")
         self.replication_outage_start_times.append(time.monotonic())
         node.suspend_all_processes()  # killing takes seconds on a busy machine

@@ -1,6 +1,6 @@
 cimport cython
-from proxy.api.public.reply cimport wrap_reply
-from proxy.api.public.request cimport wrap_request
+from proxy.api.public.reply cimport to_public_reply
+from proxy.api.public.request cimport to_public_request
 from proxy.api.request cimport Request as InternalRequest
 
 cdef int ROUTE
@@ -30,7 +30,7 @@ cdef class HandlerDispatcher:
     cdef object _route_in_dialog(self, InternalRequest request)
 
 @cython.final
-cdef class SingleHandlerDispatcher:
+cdef class CatchAllRequestDispatcher:
     cdef object _handler
     cpdef object route(self, InternalRequest request)
 

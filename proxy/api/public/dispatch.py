@@ -11,8 +11,8 @@ from typing import Any
 
 import cython
 
-from proxy.api.public.reply import wrap_reply
-from proxy.api.public.request import transfer_call, wrap_request
+from proxy.api.public.reply import to_public_reply
+from proxy.api.public.request import to_public_request, transfer_call
 from proxy.api.request import Request as InternalRequest
 from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.errors import BadMessage
@@ -102,7 +102,7 @@ class HandlerDispatcher:
         """Call the policy's `on_reply` handler with a response that is about to be forwarded, and
         with the request that it belongs to.
         """
-        self._reply_handler(wrap_request(request), wrap_reply(request, reply))
+        self._reply_handler(to_public_request(request), to_public_reply(request, reply))
 
     def _route_initial(self, request: InternalRequest) -> Any:
         method = request.method
@@ -121,7 +121,7 @@ class HandlerDispatcher:
             return _make_default_action(request, 405, "", self._allow_header)
         if handler.adds_record_route:
             request.forwarding.adds_record_route = True
-        return handler.function(wrap_request(request))
+        return handler.function(to_public_request(request))
 
     def _route_in_dialog(self, request: InternalRequest) -> Any:
         if not request.has_own_route:
@@ -136,7 +136,7 @@ class HandlerDispatcher:
         )
 
 
-class SingleHandlerDispatcher:
+class CatchAllRequestDispatcher:
     """The dispatcher of a policy that passes all requests to its `on_every_request` handler."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
@@ -146,7 +146,7 @@ class SingleHandlerDispatcher:
         """Call the policy's `on_every_request` handler with a request, and return the resulting
         coroutine.
         """
-        return self._handler(wrap_request(request))
+        return self._handler(to_public_request(request))
 
 
 def build_allow_header(methods: Collection[str]) -> bytes:
@@ -178,7 +178,7 @@ def _default_in_dialog_action(request: InternalRequest) -> Any:
 
 async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalRequest) -> None:
     """Run an `on_in_dialog` handler; apply the default if it did not reply, relay or drop."""
-    await handler(wrap_request(request))
+    await handler(to_public_request(request))
     is_handled = request.final_status or request.dropped or request.fallback_response_status
     if not is_handled and request.outcome is None:
         await _default_in_dialog_action(request)

@@ -18,18 +18,22 @@ from proxy.shm.gateway_table import IS_DOWN_FIELD, GatewayTable
 GATEWAY_SKIP_MODES: Final = ("unavailable", "unresponsive", "none")
 
 
-def has_free_gateway(request: ProxyRequest, gateways: str | Routes, resource: str) -> bool:
+def has_gateway_with_capacity(
+    request: ProxyRequest, gateways: str | Routes, load_balancer_resource: str
+) -> bool:
     """Return True if any gateway of a set is enabled, up and below its call limit."""
-    members = _resolve_gateway_set(request.worker.features[Gateways], gateways, resource).members
-    return any(has_free_channel(request, member, resource) for member in members)
+    members = _resolve_gateway_set(
+        request.worker.features[Gateways], gateways, load_balancer_resource
+    ).members
+    return any(has_free_channel(request, member, load_balancer_resource) for member in members)
 
 
 def select_gateways(
     request: ProxyRequest,
     gateways: str | Routes,
     key: bytes | None,
-    resource: str,
-    turn: int | None,
+    load_balancer_resource: str,
+    round_robin_position: int | None,
     skip: str,
 ) -> list[Routes]:
     """Return the usable gateways of a set, in the order in which `relay_to` would try them. Each is
@@ -40,23 +44,26 @@ def select_gateways(
         raise ValueError(f"skip must be one of {', '.join(GATEWAY_SKIP_MODES)}, not {skip!r}")
     worker = request.worker
     feature = worker.features[Gateways]
-    table, gateway_set = feature.state_table, _resolve_gateway_set(feature, gateways, resource)
+    table, gateway_set = (
+        feature.state_table,
+        _resolve_gateway_set(feature, gateways, load_balancer_resource),
+    )
     usable = [
         gateway
         for gateway in gateway_set.members
         if not table.is_disabled(gateway.state_table_row)
         and not (skip == "unresponsive" and _is_unresponsive(table, gateway))
-        and is_below_call_limit(request, table, gateway, resource)
+        and is_below_call_limit(request, table, gateway, load_balancer_resource)
     ]
     available = [
         each for each in usable if table.is_gateway_available(each.state_table_row, worker.wall_ms)
     ]
-    if turn is None:
-        selector = feature.create_gateway_selector(gateway_set, worker, key, resource)
+    if round_robin_position is None:
+        selector = feature.create_gateway_selector(gateway_set, worker, key, load_balancer_resource)
         in_order = iter(partial(selector.next_gateway, worker.wall_ms), None)
         ordered = [gateway for gateway in in_order if gateway in available]
     else:
-        ordered = _round_robin_order(available, turn)
+        ordered = _round_robin_order(available, round_robin_position)
     if skip != "unavailable":
         ordered += [gateway for gateway in usable if gateway not in available]
     selections = [Routes([gateway]) for gateway in ordered]
@@ -143,13 +150,13 @@ def _matches_set_name(name: str, requested_name: str) -> bool:
 
 
 def _resolve_gateway_set(
-    gateways_feature: Gateways, gateways: str | Routes, resource: str
+    gateways_feature: Gateways, gateways: str | Routes, load_balancer_resource: str
 ) -> GatewaySet:
     if isinstance(gateways, Routes):
         return gateways
     gateway_set = gateways_feature.get_gateway_set(gateways)
     return (
-        gateways_feature.filter_by_load_balancer_resource(gateway_set, resource)
-        if resource
+        gateways_feature.filter_by_load_balancer_resource(gateway_set, load_balancer_resource)
+        if load_balancer_resource
         else gateway_set
     )

@@ -10,14 +10,14 @@ from proxy.api.branch_hook import BranchHandler
 from proxy.api.public.decorators import HandlerRegistration
 from proxy.api.public.dispatch import (
     ANY_METHOD,
+    CatchAllRequestDispatcher,
     HandlerDispatcher,
     InitialRequestHandler,
-    SingleHandlerDispatcher,
 )
 from proxy.api.public.records import Event
-from proxy.api.public.request import wrap_request
-from proxy.api.public.server import wrap_server
-from proxy.api.public.values import decode_text, wrap_branch
+from proxy.api.public.request import to_public_request
+from proxy.api.public.server import create_public_server_api
+from proxy.api.public.values import create_public_branch, decode_text
 from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.errors import ConfigError
 from proxy.registrar.lookup import Target
@@ -68,7 +68,7 @@ class PolicyHandlers:
         namespace[ROUTE_FUNCTION_GLOBAL_NAME] = (
             dispatcher.route
             if on_every_request is None
-            else SingleHandlerDispatcher(on_every_request).route
+            else CatchAllRequestDispatcher(on_every_request).route
         )
         self.handles_invites = "INVITE" in initial_handlers or on_every_request is not None
         self.handles_acks = any(item.options.get("acks") for item in registered_handlers)
@@ -151,7 +151,7 @@ def _reject_duplicate_handlers(registered_handlers: Sequence[HandlerRegistration
 def _call_on_branch(
     handler: Callable[..., Any], request: Any, target: Target, gateway: str | None
 ) -> None:
-    handler(wrap_request(request), wrap_branch(target, gateway))
+    handler(to_public_request(request), create_public_branch(target, gateway))
 
 
 def _wrap_requestless_handler(
@@ -171,7 +171,7 @@ def _wrap_requestless_handler(
         _policy = namespace.get(
             ROUTE_FUNCTION_GLOBAL_NAME
         )  # keeps the policy loaded across a reload
-        return await handler(wrap_server(runner), *convert(*arguments))
+        return await handler(create_public_server_api(runner), *convert(*arguments))
 
     return run_handler
 

@@ -23,7 +23,9 @@ cdef class Headers:
     cdef list _values(self, bytes name)
 
 @cython.locals(view=Headers)
-cpdef Headers create_headers_view(ForwardingState forwarding, Reply reply, Message received)
+cpdef Headers create_headers_view(
+    ForwardingState forwarding_state, Reply reply, Message received_message
+)
 @cython.locals(lines=bytes)
 cpdef bytes header_lines(object headers)
 cdef int _cached_header_id(object name) except -1

@@ -231,15 +231,15 @@ class Headers:
 
 
 def create_headers_view(
-    forwarding: ForwardingState | None, reply: Reply | None, received: Message | None
+    forwarding_state: ForwardingState | None, reply: Reply | None, received_message: Message | None
 ) -> Headers:
     """Create the `sipherd.Headers` object for a request being forwarded (`relay`), a response being
-    forwarded (`reply`) or a read-only message (`received`).
+    forwarded (`reply`) or a read-only message (`received_message`).
     """
     view = Headers.__new__(Headers)
-    view._forwarded_request = forwarding
+    view._forwarded_request = forwarding_state
     view._forwarded_response = reply
-    view._received_message = received
+    view._received_message = received_message
     return view
 
 

@@ -118,7 +118,7 @@ class Dialog:
                 f"a call's timeout must be 1 to {_MAX_CALL_TIMEOUT_S} s, not {seconds}"
             )
         now = self._dialog.store.wall
-        return self._dialog.edit_record(partial(_set_dialog_lifetime, seconds=seconds, now=now))
+        return self._dialog.modify_record(partial(_set_dialog_lifetime, seconds=seconds, now=now))
 
 
 def _set_dialog_lifetime(record: DialogRecord, seconds: int, now: int) -> bool:

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.api.public.headers cimport create_headers_view
-from proxy.api.public.values cimport decode_text, encode_text, wrap_address, wrap_target
+from proxy.api.public.values cimport decode_text, encode_text, to_public_address, to_public_target
 from proxy.constants cimport reason_phrase
 from proxy.core.context cimport WorkerContext
 from proxy.core.async_operations cimport AsyncOperation
@@ -26,10 +26,10 @@ cdef class RelayResult:
     cdef int _first_branch_index
 
 @cython.locals(view=Reply)
-cpdef Reply wrap_reply(ServerRequest request, InternalReply reply)
+cpdef Reply to_public_reply(ServerRequest request, InternalReply reply)
 @cython.locals(view=Response)
 cdef Response _wrap_response(RelayResult result, Message message)
 @cython.locals(view=RelayResult, request=ServerRequest)
-cpdef RelayResult wrap_relay_result(PolicyRunner runner, object outcome)
+cpdef RelayResult to_public_relay_result(PolicyRunner policy_runner, object outcome)
 cpdef object unwrap_relay_result(RelayResult result)
 cdef bytes _status_line(Message message)

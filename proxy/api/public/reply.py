@@ -9,17 +9,17 @@ from typing import Any
 import cython
 
 from proxy.api.public.headers import Headers, create_headers_view
+from proxy.api.public.message_snapshot import Snapshot, snapshot_from_message
 from proxy.api.public.sdp import Sdp
-from proxy.api.public.snapshot import Snapshot, snapshot_from_message
 from proxy.api.public.values import (
     Address,
     Gateway,
     Target,
     decode_text,
     encode_text,
-    wrap_address,
-    wrap_gateway,
-    wrap_target,
+    to_public_address,
+    to_public_gateway,
+    to_public_target,
 )
 from proxy.constants import reason_phrase
 from proxy.core.async_operations import AsyncOperation
@@ -92,7 +92,7 @@ class Response:
         It is None if the response's transaction and branch are no longer known.
         """
         client = self._find_client_transaction()
-        return None if client is None else wrap_address(client.address)
+        return None if client is None else to_public_address(client.address)
 
     @property
     def socket(self) -> str | None:
@@ -145,7 +145,7 @@ class Reply(Response):
     @property
     def target(self) -> Target:
         """The target of the branch on which the response arrived."""
-        return wrap_target(self._internal_reply.target)
+        return to_public_target(self._internal_reply.target)
 
     def change_status(self, status: int, reason: str = "") -> None:
         """Change the status code that the caller gets. The CDR keeps the callee's.
@@ -280,12 +280,12 @@ class RelayResult:
     def gateway(self) -> Gateway | None:
         """The gateway that accepted the request in `relay_to`; None if none did."""
         gateway = getattr(self._internal_result, "gateway", None)
-        return None if gateway is None else wrap_gateway(gateway)
+        return None if gateway is None else to_public_gateway(gateway)
 
     @property
     def tried(self) -> list[Gateway]:
         """The gateways that `relay_to` tried, in order."""
-        return [wrap_gateway(item) for item in getattr(self._internal_result, "tried", ())]
+        return [to_public_gateway(item) for item in getattr(self._internal_result, "tried", ())]
 
     def __await__(self) -> Generator[Any, None, RelayResult]:
         outcome = self._internal_result
@@ -300,7 +300,7 @@ class RelayResult:
         return f"<RelayResult {self.status}>"
 
 
-def wrap_reply(request: ServerRequest, reply: InternalReply) -> Reply:
+def to_public_reply(request: ServerRequest, reply: InternalReply) -> Reply:
     """Return the `sipherd.Reply` for a response that is about to be forwarded."""
     view = Reply.__new__(Reply)
     view._received_message = reply.message
@@ -319,14 +319,14 @@ def _wrap_response(result: RelayResult, message: Message) -> Response:
     return view
 
 
-def wrap_relay_result(runner: PolicyRunner, outcome: Any) -> RelayResult:
+def to_public_relay_result(policy_runner: PolicyRunner, outcome: Any) -> RelayResult:
     """Return the `sipherd.RelayResult` for the internal result of a relay or a sent request."""
     view = RelayResult.__new__(RelayResult)
     view._internal_result = outcome
-    view._worker = runner.worker
+    view._worker = policy_runner.worker
     view._fork, view._first_branch_index = None, 0
-    if isinstance(runner, ServerRequest):
-        request = runner
+    if isinstance(policy_runner, ServerRequest):
+        request = policy_runner
         view._fork, view._first_branch_index = request.fork, request.branch_count_before_last_relay
     return view
 

@@ -1,41 +1,41 @@
 cimport cython
 from proxy.api.public.headers cimport header_lines
-from proxy.api.public.reply cimport RelayResult, unwrap_relay_result, wrap_relay_result
+from proxy.api.public.reply cimport RelayResult, unwrap_relay_result, to_public_relay_result
 from proxy.api.public.request_editor cimport RequestEditor
-from proxy.api.public.server cimport ResultConvertingAwaitable
+from proxy.api.public.server cimport MappedAwaitable
 from proxy.api.public.values cimport (
     validate_and_encode_next_hop,
     parse_uri_from_policy,
     decode_text,
     encode_text,
-    unwrap_target,
-    wrap_target,
-    wrap_user,
+    to_internal_target,
+    to_public_target,
+    to_public_user,
 )
 from proxy.api.request cimport Request as InternalRequest
 from proxy.api.request cimport try_authenticate_fast
 from proxy.api.slots cimport known
-from proxy.core.default_target cimport default_target
-from proxy.core.relay_outcome cimport RelayOutcome
+from proxy.core.default_target cimport find_default_target
+from proxy.core.relay_future cimport RelayFuture
 from proxy.features.gateways.failover cimport relay_to as relay_to_gateways
 from proxy.registrar.lookup cimport Target as InternalTarget
-from proxy.sip.grammar cimport as_text
+from proxy.sip.grammar cimport ensure_str
 
 @cython.final
 cdef class Request(RequestEditor):
     pass
 
 @cython.final
-cdef class Authorization:
+cdef class DigestAuthAwaitable:
     cdef InternalRequest _request
     cdef bytes _realm
     cdef object _uses_www_authenticate
     cdef bint _requires_matching_user
 
 @cython.locals(view=Request)
-cpdef Request wrap_request(InternalRequest request)
-@cython.locals(awaitable=Authorization)
-cdef Authorization _make_authorization(
+cpdef Request to_public_request(InternalRequest request)
+@cython.locals(awaitable=DigestAuthAwaitable)
+cdef DigestAuthAwaitable _make_authorization(
     InternalRequest request, bytes realm, object www, bint check_user
 )
 @cython.locals(unwrapped=list)
@@ -44,7 +44,7 @@ cdef list _unwrap_targets(object targets)
 cdef list _set_next_hop_and_socket(
     InternalRequest request, list targets, object next_hop, object socket
 )
-@cython.locals(outcome=RelayOutcome)
-cdef RelayOutcome _result_for_empty_targets(InternalRequest request)
+@cython.locals(outcome=RelayFuture)
+cdef RelayFuture _result_for_empty_targets(InternalRequest request)
 cdef bint _is_ack(InternalRequest request) except -1
 cdef object _unwrap_gateways(object gateways)

@@ -9,12 +9,12 @@ from typing import Any, Literal
 import cython
 
 from proxy.api.branch_hook import BranchHook
-from proxy.api.public.gateway_choice import has_free_gateway, select_gateways
+from proxy.api.public.gateway_choice import has_gateway_with_capacity, select_gateways
 from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import Dialog
-from proxy.api.public.reply import RelayResult, unwrap_relay_result, wrap_relay_result
+from proxy.api.public.reply import RelayResult, to_public_relay_result, unwrap_relay_result
 from proxy.api.public.request_editor import RequestEditor
-from proxy.api.public.server import ResultConvertingAwaitable
+from proxy.api.public.server import MappedAwaitable
 from proxy.api.public.trusted_peers import find_trusted_peer
 from proxy.api.public.values import (
     Gateway,
@@ -24,19 +24,19 @@ from proxy.api.public.values import (
     decode_text,
     encode_text,
     parse_uri_from_policy,
-    unwrap_selected_gateway,
-    unwrap_target,
+    to_internal_gateway_list,
+    to_internal_target,
+    to_public_selected_gateway,
+    to_public_target,
+    to_public_user,
     validate_and_encode_next_hop,
-    wrap_selected_gateway,
-    wrap_target,
-    wrap_user,
 )
 from proxy.api.request import Request as InternalRequest
 from proxy.api.request import follow_if_redirected, try_authenticate_fast
 from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
-from proxy.core.relay_outcome import RelayOutcome
+from proxy.core.relay_future import RelayFuture
 from proxy.dialog.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
@@ -47,11 +47,11 @@ from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES
 from proxy.features.gateways.failover import relay_to as relay_to_gateways
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
-from proxy.sip.grammar import as_text
+from proxy.sip.grammar import ensure_str
 
 if not cython.compiled:
     from proxy.api.request import known
-    from proxy.core.default_target import default_target
+    from proxy.core.default_target import find_default_target
 
 Targets = Target | Uri | str | Iterable[Target | Uri | str]
 
@@ -112,9 +112,7 @@ class Request(RequestEditor):
             awaitable = authenticate(
                 self._request, encoded_realm, www, check_user, encoded_password
             )
-            return ResultConvertingAwaitable(
-                MissingAwaitDetector("authorize", awaitable), wrap_user
-            )
+            return MappedAwaitable(MissingAwaitDetector("authorize", awaitable), to_public_user)
         return _make_authorization(self._request, encoded_realm, www, check_user)
 
     def challenge(self, realm: str | None = None, *, www: bool | None = None) -> None:
@@ -181,7 +179,7 @@ class Request(RequestEditor):
         targets = (
             lookup_contacts(self._request, aor, "") if any_method else self._request.lookup(aor)
         )
-        return [wrap_target(target) for target in targets]
+        return [to_public_target(target) for target in targets]
 
     def alias_lookup(self) -> Awaitable[bool]:
         """Replace an alias in the Request-URI with its user, from the `dbaliases` table.
@@ -229,7 +227,7 @@ class Request(RequestEditor):
         Example:
             await request.relay_to("agents" if request.has_free_gateway("agents") else "voicemail")
         """
-        return has_free_gateway(self._request, gateways, resource)
+        return has_gateway_with_capacity(self._request, gateways, resource)
 
     def select_gateways(
         self,
@@ -265,7 +263,7 @@ class Request(RequestEditor):
         """
         encoded_key = None if key is None else encode_text(key)
         selection = select_gateways(self._request, gateways, encoded_key, resource, turn, skip)
-        return [wrap_selected_gateway(routes) for routes in selection]
+        return [to_public_selected_gateway(routes) for routes in selection]
 
     # -- responding and forwarding ----------------------------------------------------------------
 
@@ -376,11 +374,11 @@ class Request(RequestEditor):
             core_targets = _set_next_hop_and_socket(request, None, None, None)
         is_empty = core_targets is not None and len(core_targets) == 0
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
-            return wrap_relay_result(request, _result_for_empty_targets(request))
+            return to_public_relay_result(request, _result_for_empty_targets(request))
         outcome = request.relay(core_targets, timeout, response_timeout, continue_on_6xx)
         if _is_ack(request):
             relay_ack(request, core_targets, outcome)
-        return wrap_relay_result(request, outcome)
+        return to_public_relay_result(request, outcome)
 
     def relay_to(
         self,
@@ -426,7 +424,7 @@ class Request(RequestEditor):
             DEFAULT_FAILOVER_STATUSES if failover_on is None else failover_on,
             timeout,
             response_timeout,
-            as_text(resource),
+            ensure_str(resource),
             _public_result,
         )
 
@@ -465,7 +463,7 @@ class Request(RequestEditor):
             result = await request.follow_redirect(await request.relay(request.lookup()))
         """
         awaitable = follow_if_redirected(self._request, unwrap_relay_result(result), max_redirects)
-        return ResultConvertingAwaitable(
+        return MappedAwaitable(
             MissingAwaitDetector("follow_redirect", awaitable), self._to_public_relay_result
         )
 
@@ -721,7 +719,7 @@ class Request(RequestEditor):
 @cython.no_gc
 @cython.freelist(8)
 @cython.cclass
-class Authorization:
+class DigestAuthAwaitable:
     """The awaitable that `Request.authorize` returns. Awaiting it performs digest authentication
     and gives the user, or None. It is a class because that is faster than a coroutine when no
     database lookup is needed.
@@ -737,7 +735,7 @@ class Authorization:
             self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
         )
         if user is not NotImplemented:
-            return known(wrap_user(user))
+            return known(to_public_user(user))
         awaitable = authenticate(
             self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
         )
@@ -745,14 +743,14 @@ class Authorization:
 
 
 def _await_and_wrap_user(awaitable: Awaitable[Any]) -> Generator[Any, Any, User | None]:
-    return wrap_user((yield from awaitable.__await__()))
+    return to_public_user((yield from awaitable.__await__()))
 
 
 def _make_authorization(
     request: InternalRequest, realm: bytes | None, www: bool | None, check_user: bool
-) -> Authorization:
+) -> DigestAuthAwaitable:
     request.has_unawaited_authorize = True
-    awaitable = Authorization.__new__(Authorization)
+    awaitable = DigestAuthAwaitable.__new__(DigestAuthAwaitable)
     awaitable._request = request
     awaitable._realm = realm
     awaitable._uses_www_authenticate = www
@@ -760,7 +758,7 @@ def _make_authorization(
     return awaitable
 
 
-def wrap_request(request: InternalRequest) -> Request:
+def to_public_request(request: InternalRequest) -> Request:
     """Wrap an internal request in the `sipherd.Request` object that policy handlers receive."""
     view = Request.__new__(Request)
     view._internal_server = view._request = request
@@ -769,18 +767,18 @@ def wrap_request(request: InternalRequest) -> Request:
 
 async def transfer_call(
     refer: InternalRequest,
-    on_leave: str = "go on",
+    action_on_transferor_hang_up: str = "go on",
     notify: str = "progress",
     music: str = "",
     renegotiate: bool = False,
 ) -> None:
     """Perform the call transfer that a REFER requests.
 
-    The INVITE to the transfer target is routed by the policy. With `on_leave="cancel"`, that INVITE
-    is cancelled if the transferor hangs up before it is answered. See `Request.transfer` for the
-    other options.
+    The INVITE to the transfer target is routed by the policy. With
+    `action_on_transferor_hang_up="cancel"`, that INVITE is cancelled if the transferor hangs up
+    before it is answered. See `Request.transfer` for the other options.
     """
-    call = await refer.transfer(on_leave, notify, music, renegotiate)
+    call = await refer.transfer(action_on_transferor_hang_up, notify, music, renegotiate)
     if call is not None:
         assert call.policy is not None
         await call.policy(call)
@@ -793,9 +791,9 @@ def _is_ack(request: InternalRequest) -> bool:
 
 def _public_result(request: ProxyRequest, result: Any) -> RelayResult:
     """Convert the internal result of a relay to a `sipherd.RelayResult`. This wrapper exists
-    because `wrap_relay_result` is a C function when compiled, and so cannot be a callback.
+    because `to_public_relay_result` is a C function when compiled, and so cannot be a callback.
     """
-    return wrap_relay_result(request, result)
+    return to_public_relay_result(request, result)
 
 
 def _unwrap_gateways(gateways: Any) -> Any:
@@ -803,15 +801,15 @@ def _unwrap_gateways(gateways: Any) -> Any:
     set, or a list of gateways (`Routes`).
     """
     if isinstance(gateways, Gateway):
-        return unwrap_selected_gateway(gateways)
-    return as_text(gateways) if isinstance(gateways, bytes) else gateways
+        return to_internal_gateway_list(gateways)
+    return ensure_str(gateways) if isinstance(gateways, bytes) else gateways
 
 
 def _unwrap_targets(targets: Any) -> list[InternalTarget]:
     if not isinstance(targets, list):
         targets = [targets] if isinstance(targets, (Target, Uri, str, bytes)) else list(targets)
     unwrapped = targets
-    return [unwrap_target(item) for item in unwrapped]
+    return [to_internal_target(item) for item in unwrapped]
 
 
 def _set_next_hop_and_socket(
@@ -828,7 +826,7 @@ def _set_next_hop_and_socket(
         for feature in request.worker.features.hooks_for_before_relay:
             feature.before_relay(request, None)
         request._dialog()
-        targets = [default_target(request.forwarding, request.has_own_route)]
+        targets = [find_default_target(request.forwarding, request.has_own_route)]
     for target in targets:
         if next_hop is not None:
             target.next_hop = validate_and_encode_next_hop(next_hop)
@@ -839,13 +837,13 @@ def _set_next_hop_and_socket(
     return targets
 
 
-def _result_for_empty_targets(request: InternalRequest) -> RelayOutcome:
+def _result_for_empty_targets(request: InternalRequest) -> RelayFuture:
     """Return a failed result (480) for a `relay` with an empty list of targets. The caller gets the
     480 only if the handler does not reply or relay again.
     """
-    request.count_async_operation()
+    request.enforce_async_operation_limit()
     request.fallback_response_status = 480
     request.rejected_by = REJECTED_NO_REGISTERED_PHONE
-    outcome = RelayOutcome()
+    outcome = RelayFuture()
     outcome.end(487 if request.cancelled else 480)
     return outcome

@@ -18,7 +18,7 @@ from proxy.api.public.values import (
     Target,
     Uri,
     encode_text,
-    unwrap_target,
+    to_internal_target,
 )
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.stir_shaken.verdict import Verdict
@@ -139,7 +139,7 @@ class RequestEditor(RequestFields):
             await request.relay_to("backup")
         """
         request, forwarding = self._request, self._request.forwarding
-        core_target = None if target is None else unwrap_target(target)
+        core_target = None if target is None else to_internal_target(target)
         uri = roll_back_request_changes(forwarding, request.message, saved, core_target)
         if uri != forwarding.request_uri:
             request.set_request_uri(uri)
@@ -242,7 +242,7 @@ class RequestEditor(RequestFields):
         request.forwarding.top_via = b""
         request.forwarding.top_via_with_received()
         if request.server_transaction is not None:
-            request.server_transaction.set_address(request.source)
+            request.server_transaction.set_destination_address(request.source)
 
     def add_path(self) -> None:
         """Add Path to a REGISTER for another registrar, which then calls via this server.

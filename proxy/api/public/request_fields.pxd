@@ -1,16 +1,16 @@
 cimport cython
 from proxy.api.public.headers cimport create_headers_view
 from proxy.api.public.server cimport Server
-from proxy.api.public.snapshot cimport snapshot_from_message
+from proxy.api.public.message_snapshot cimport snapshot_from_message
 from proxy.api.public.values cimport (
     Target,
     parse_and_validate_target_uri,
     decode_text,
     encode_text,
-    wrap_address,
-    wrap_gateway,
-    wrap_uri,
-    wrap_user,
+    to_public_address,
+    to_public_gateway,
+    to_public_uri,
+    to_public_user,
 )
 from proxy.api.request cimport has_identity_headers
 from proxy.core.forwarding cimport ForwardingState

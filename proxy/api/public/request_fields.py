@@ -8,9 +8,13 @@ from typing import Any
 import cython
 
 from proxy.api.public.headers import Headers, create_headers_view
+from proxy.api.public.message_snapshot import (
+    Snapshot,
+    build_message_snapshot,
+    snapshot_from_message,
+)
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
-from proxy.api.public.snapshot import Snapshot, build_snapshot, snapshot_from_message
 from proxy.api.public.values import (
     Address,
     Gateway,
@@ -20,10 +24,10 @@ from proxy.api.public.values import (
     decode_text,
     encode_text,
     parse_and_validate_target_uri,
-    wrap_address,
-    wrap_gateway,
-    wrap_uri,
-    wrap_user,
+    to_public_address,
+    to_public_gateway,
+    to_public_uri,
+    to_public_user,
 )
 from proxy.api.request import has_identity_headers
 from proxy.core.targets import target_for_request_uri
@@ -52,7 +56,7 @@ class RequestFields(Server):
     @property
     def uri(self) -> Uri:
         """The Request-URI. Assign a str or a `Uri` to replace it, or use `change_uri`."""
-        return wrap_uri(self._request._parsed_uri())
+        return to_public_uri(self._request._parsed_uri())
 
     @uri.setter
     def uri(self, uri: str | Uri) -> None:
@@ -63,12 +67,12 @@ class RequestFields(Server):
     @property
     def original_uri(self) -> Uri:
         """The Request-URI as it was received, before any change, alias or redirect."""
-        return wrap_uri(parse_uri(self._request.message.request_uri))
+        return to_public_uri(parse_uri(self._request.message.request_uri))
 
     @property
     def from_uri(self) -> Uri:
         """The URI in the From header, including changes by `change_from`."""
-        return wrap_uri(parse_uri(self._name_addr(FROM).uri))
+        return to_public_uri(parse_uri(self._name_addr(FROM).uri))
 
     @property
     def from_name(self) -> str:
@@ -83,7 +87,7 @@ class RequestFields(Server):
     @property
     def to_uri(self) -> Uri:
         """The URI in the To header, including changes by `change_to`."""
-        return wrap_uri(parse_uri(self._name_addr(TO).uri))
+        return to_public_uri(parse_uri(self._name_addr(TO).uri))
 
     @property
     def to_name(self) -> str:
@@ -143,7 +147,7 @@ class RequestFields(Server):
         """
         forwarding = self._request.forwarding
         start_line = encode_text(self.method) + b" " + forwarding.request_uri + b" SIP/2.0"
-        return build_snapshot(start_line, self.headers, forwarding.message.body)
+        return build_message_snapshot(start_line, self.headers, forwarding.message.body)
 
     @property
     def values(self) -> dict[Any, Any]:
@@ -155,7 +159,7 @@ class RequestFields(Server):
     @property
     def source(self) -> Address:
         """The address from which the request arrived."""
-        return wrap_address(self._request.source)
+        return to_public_address(self._request.source)
 
     @property
     def transport(self) -> str:
@@ -172,7 +176,7 @@ class RequestFields(Server):
     def gateway(self) -> Gateway | None:
         """The gateway that sent the request, identified by its source address; else None."""
         gateway = find_source_gateway(self._request)
-        return None if gateway is None else wrap_gateway(gateway)
+        return None if gateway is None else to_public_gateway(gateway)
 
     @property
     def source_group(self) -> int | None:
@@ -224,7 +228,7 @@ class RequestFields(Server):
         """The user whose transfer or 3xx redirect caused this call, and to whom it is billed; None
         for any other call.
         """
-        return wrap_user(self._request.forwarded_by)
+        return to_public_user(self._request.forwarded_by)
 
     # -- the destination --------------------------------------------------------------------------
 
@@ -272,7 +276,7 @@ class RequestFields(Server):
         """
         forwarding = self._request.forwarding
         self._request._dialog()  # a tracked dialog knows the real address of a party behind NAT
-        return wrap_uri(forwarding.next_hop(target_for_request_uri(forwarding)))
+        return to_public_uri(forwarding.next_hop(target_for_request_uri(forwarding)))
 
     def _message_to_forward(self) -> Message:
         return self._request.forwarding.message

@@ -12,12 +12,15 @@ cdef class SavedChanges:
     cdef tuple _header_edits
 
 @cython.locals(changes=HeaderChanges, saved=SavedChanges)
-cpdef SavedChanges checkpoint_request_changes(ForwardingState forwarding, Message received)
+cpdef SavedChanges checkpoint_request_changes(
+    ForwardingState forwarding_state, Message received_request
+)
 @cython.locals(changes=HeaderChanges)
 cpdef bytes roll_back_request_changes(
-    ForwardingState forwarding, Message received, SavedChanges saved, Target target
+    ForwardingState forwarding_state, Message received_request, SavedChanges checkpoint,
+    Target target
 )
 cdef _restore_headers(
-    ForwardingState forwarding, HeaderChanges changes, SavedChanges saved, bint keeps_from_to
+    ForwardingState forwarding_state, HeaderChanges changes, SavedChanges saved, bint keeps_from_to
 )
 cdef _copy_header_changes_to_target(HeaderChanges changes, SavedChanges saved, Target target)

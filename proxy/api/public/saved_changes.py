@@ -58,54 +58,63 @@ class SavedChanges:
         raise TypeError("saved changes come from request.save_changes()")
 
 
-def checkpoint_request_changes(forwarding: ForwardingState, received: Message) -> SavedChanges:
+def checkpoint_request_changes(
+    forwarding_state: ForwardingState, received_request: Message
+) -> SavedChanges:
     """Return a checkpoint of the policy's changes to a request, for `roll_back_request_changes`.
 
-    `relay` is the request's forwarding state, which holds the changes. `received` is the request as
-    it arrived.
+    `relay` is the request's forwarding state, which holds the changes. `received_request` is the
+    request as it arrived.
     """
-    changes = forwarding.pending_header_changes
+    changes = forwarding_state.pending_header_changes
     saved = SavedChanges.__new__(SavedChanges)
-    saved._received_message = received
-    saved._message_with_body_set_by_policy = forwarding.message
-    saved._request_uri = forwarding.request_uri
+    saved._received_message = received_request
+    saved._message_with_body_set_by_policy = forwarding_state.message
+    saved._request_uri = forwarding_state.request_uri
     saved._added_header_lines = [] if changes is None else list(changes.lines_to_insert)
     saved._header_edits = () if changes is None else changes.line_edits
     return saved
 
 
 def roll_back_request_changes(
-    forwarding: ForwardingState, received: Message, saved: SavedChanges, target: Target | None
+    forwarding_state: ForwardingState,
+    received_request: Message,
+    checkpoint: SavedChanges,
+    target: Target | None,
 ) -> bytes:
-    """Undo the policy's header and body changes since the checkpoint `saved`.
+    """Undo the policy's header and body changes since the checkpoint `checkpoint`.
 
     Return the Request-URI as it was at the checkpoint.
 
     Args:
-        forwarding: The request's forwarding state, which holds the policy's changes.
-        received: The request as it arrived. ValueError is raised if `saved` is from another
+        forwarding_state: The request's forwarding state, which holds the policy's changes.
+        received_request: The request as it arrived. ValueError is raised if `checkpoint` is from
+        another
             request.
-        saved: The result of `checkpoint_request_changes`.
+        checkpoint: The result of `checkpoint_request_changes`.
         target: If given, this one target keeps the undone header changes. From, To and the body are
             then not restored, because they cannot differ between targets.
     """
-    if saved._received_message is not received:
+    if checkpoint._received_message is not received_request:
         raise ValueError("these changes were saved from another request")
-    changes = forwarding.pending_header_changes
+    changes = forwarding_state.pending_header_changes
     if changes is not None and (
-        changes.lines_to_insert != saved._added_header_lines
-        or changes.line_edits != saved._header_edits
+        changes.lines_to_insert != checkpoint._added_header_lines
+        or changes.line_edits != checkpoint._header_edits
     ):
         if target is not None:
-            _copy_header_changes_to_target(changes, saved, target)
-        _restore_headers(forwarding, changes, saved, target is not None)
+            _copy_header_changes_to_target(changes, checkpoint, target)
+        _restore_headers(forwarding_state, changes, checkpoint, target is not None)
     if target is None:
-        forwarding.message = saved._message_with_body_set_by_policy
-    return saved._request_uri
+        forwarding_state.message = checkpoint._message_with_body_set_by_policy
+    return checkpoint._request_uri
 
 
 def _restore_headers(
-    forwarding: ForwardingState, changes: HeaderChanges, saved: SavedChanges, keeps_from_to: bool
+    forwarding_state: ForwardingState,
+    changes: HeaderChanges,
+    saved: SavedChanges,
+    keeps_from_to: bool,
 ) -> None:
     edits = dict(saved._header_edits)
     for index, value in changes.line_edits:
@@ -114,7 +123,7 @@ def _restore_headers(
             edits[index] = value
         elif header in (FROM, TO):  # earlier branches still need their responses rewritten
             edits.setdefault(index, changes.message.value(index))
-            forwarding.cached_route_params_for_caller = None
+            forwarding_state.cached_route_params_for_caller = None
     changes.lines_to_insert = list(saved._added_header_lines)
     changes.line_edits = tuple(edits.items())
 

@@ -1,12 +1,14 @@
 cimport cython
 from proxy.api.public.headers cimport header_lines
-from proxy.api.public.reply cimport wrap_relay_result
-from proxy.api.public.values cimport parse_uri_from_policy, decode_text, encode_text, wrap_target
+from proxy.api.public.reply cimport to_public_relay_result
+from proxy.api.public.values cimport (
+    parse_uri_from_policy, decode_text, encode_text, to_public_target,
+)
 from proxy.api.request cimport Request as InternalRequest
 from proxy.core.runner cimport PolicyRunner
 
 @cython.final
-cdef class ResultConvertingAwaitable:
+cdef class MappedAwaitable:
     cdef object _wrapped_awaitable
     cdef object _convert_result
 
@@ -16,4 +18,4 @@ cdef class Server:
     cdef InternalRequest _request
 
 @cython.locals(view=Server)
-cpdef Server wrap_server(PolicyRunner runner)
+cpdef Server create_public_server_api(PolicyRunner policy_runner)

@@ -13,7 +13,7 @@ import cython
 from proxy.api.public.gateway_choice import find_gateway, mark_gateway_down
 from proxy.api.public.headers import NewHeaders, header_lines
 from proxy.api.public.records import SqlResult, Table, Translation
-from proxy.api.public.reply import RelayResult, wrap_relay_result
+from proxy.api.public.reply import RelayResult, to_public_relay_result
 from proxy.api.public.values import (
     Gateway,
     Target,
@@ -21,8 +21,8 @@ from proxy.api.public.values import (
     decode_text,
     encode_text,
     parse_uri_from_policy,
-    wrap_gateway,
-    wrap_target,
+    to_public_gateway,
+    to_public_target,
 )
 from proxy.api.request import Request as InternalRequest
 from proxy.api.server import Server as InternalServer
@@ -34,7 +34,7 @@ SqlValue = str | bytes | int | float | None
 _TYPES_TO_LOG_AS_IS = (str, bytes, int, float, type(None), list, tuple, dict)
 
 
-class ResultConvertingAwaitable:
+class MappedAwaitable:
     """An awaitable that wraps another one and passes its result through a conversion function."""
 
     def __init__(self, awaitable: Awaitable[Any], convert: Callable[[Any], Any]) -> None:
@@ -114,7 +114,7 @@ class Server:
             is_online = bool(server.lookup("sip:bob@example.com"))
         """
         return [
-            wrap_target(target)
+            to_public_target(target)
             for target in self._internal_server.lookup(parse_uri_from_policy(uri).raw)
         ]
 
@@ -188,7 +188,7 @@ class Server:
                 await request.relay_to("carriers")
         """
         gateway = find_gateway(self._internal_server.worker, encode_text(host), port or 0, gateways)
-        return None if gateway is None else wrap_gateway(gateway)
+        return None if gateway is None else to_public_gateway(gateway)
 
     def mark_down(self, gateway: Gateway) -> None:
         """Mark a gateway as down, until pings or trial calls succeed again.
@@ -265,7 +265,7 @@ class Server:
         Example:
             result = await request.sql_query("SELECT * FROM blocked WHERE number = :n", n=number)
         """
-        return ResultConvertingAwaitable(
+        return MappedAwaitable(
             self._internal_server._start_sql_query(statement, values, timeout, True),
             _to_public_sql_result,
         )
@@ -337,7 +337,7 @@ class Server:
             next_hop=b"" if next_hop is None else parse_uri_from_policy(next_hop).raw,
             timeout=timeout,
         )
-        return ResultConvertingAwaitable(awaitable, self._to_public_relay_result)
+        return MappedAwaitable(awaitable, self._to_public_relay_result)
 
     def table(self, name: str) -> Table:
         """Return the key-value table `[tables.NAME]`, which all workers and nodes share.
@@ -420,7 +420,7 @@ class Server:
         return self._internal_server.profile_size(name, value)
 
     def _to_public_relay_result(self, outcome: Any) -> RelayResult:
-        return wrap_relay_result(self._internal_server, outcome)
+        return to_public_relay_result(self._internal_server, outcome)
 
 
 def _to_public_sql_result(result: Any) -> SqlResult:
@@ -428,8 +428,8 @@ def _to_public_sql_result(result: Any) -> SqlResult:
     return SqlResult(rows, result.failure)
 
 
-def wrap_server(runner: InternalServer) -> Server:
+def create_public_server_api(policy_runner: InternalServer) -> Server:
     """Return the `sipherd.Server` object for a handler that runs without a request."""
     view = Server.__new__(Server)
-    view._internal_server = runner
+    view._internal_server = policy_runner
     return view

@@ -127,7 +127,7 @@ class Uri:
         """
         new_user = None if user is None else encode_text(user)
         new_host = None if host is None else encode_text(host)
-        return wrap_uri(parse_uri(uri_with(self._uri, new_user, new_host, port)))
+        return to_public_uri(parse_uri(uri_with(self._uri, new_user, new_host, port)))
 
     def __str__(self) -> str:
         return decode_text(self._uri.raw)
@@ -273,7 +273,7 @@ class Gateway:
     @property
     def uri(self) -> Uri:
         """The gateway's SIP URI."""
-        return wrap_uri(parse_uri(self._gateway.uri))
+        return to_public_uri(parse_uri(self._gateway.uri))
 
     @property
     def attrs(self) -> str:
@@ -340,7 +340,7 @@ class Target:
         """The Request-URI that is sent to this target. Assign a str or a `Uri` to change it."""
         if self._parsed_uri is None or self._parsed_uri.raw != self._target.uri:
             self._parsed_uri = parse_uri(self._target.uri)
-        return wrap_uri(self._parsed_uri)
+        return to_public_uri(self._parsed_uri)
 
     @uri.setter
     def uri(self, uri: str | Uri) -> None:
@@ -351,7 +351,7 @@ class Target:
         """The URI of the server to send the request to; it can be assigned. With None, the request
         follows its Path or Route, or else goes to `uri`.
         """
-        return wrap_uri(parse_uri(self._target.next_hop)) if self._target.next_hop else None
+        return to_public_uri(parse_uri(self._target.next_hop)) if self._target.next_hop else None
 
     @next_hop.setter
     def next_hop(self, uri: str | Uri | None) -> None:
@@ -474,21 +474,21 @@ class Branch(Target):
         return self._gateway
 
 
-def wrap_uri(uri: InternalUri) -> Uri:
+def to_public_uri(uri: InternalUri) -> Uri:
     """Wrap an internal parsed URI in the `sipherd.Uri` object that policies use."""
     view = Uri.__new__(Uri)
     view._uri = uri
     return view
 
 
-def wrap_address(address: InternalAddress) -> Address:
+def to_public_address(address: InternalAddress) -> Address:
     """Wrap an internal address in the `sipherd.Address` object that policies use."""
     view = Address.__new__(Address)
     view._address = address
     return view
 
 
-def wrap_user(user: InternalUser | None) -> User | None:
+def to_public_user(user: InternalUser | None) -> User | None:
     """Return the `sipherd.User` for an authenticated user, or None if `user` is None."""
     if user is None:
         return None
@@ -497,7 +497,7 @@ def wrap_user(user: InternalUser | None) -> User | None:
     return view
 
 
-def wrap_gateway(gateway: Any) -> Gateway:
+def to_public_gateway(gateway: Any) -> Gateway:
     """Wrap an internal gateway in the `sipherd.Gateway` object that policies use."""
     view = Gateway.__new__(Gateway)
     view._gateway = gateway
@@ -505,17 +505,17 @@ def wrap_gateway(gateway: Any) -> Gateway:
     return view
 
 
-def wrap_selected_gateway(routes: Any) -> Gateway:
-    """Return the `sipherd.Gateway` for one result of `select_gateways`. `routes` is an internal
-    gateway list that contains only this gateway. It is kept in the object so that `relay_to` can
-    use it.
+def to_public_selected_gateway(single_gateway_list: Any) -> Gateway:
+    """Return the `sipherd.Gateway` for one result of `select_gateways`. `single_gateway_list` is an
+    internal gateway list that contains only this gateway. It is kept in the object so that
+    `relay_to` can use it.
     """
-    view = wrap_gateway(routes.members[0])
-    view._routes_with_only_this_gateway = routes
+    view = to_public_gateway(single_gateway_list.members[0])
+    view._routes_with_only_this_gateway = single_gateway_list
     return view
 
 
-def unwrap_selected_gateway(gateway: Gateway) -> Any:
+def to_internal_gateway_list(gateway: Gateway) -> Any:
     """Return the internal gateway list (`Routes`) that `relay_to` needs for a gateway returned by
     `select_gateways`.
     """
@@ -524,7 +524,7 @@ def unwrap_selected_gateway(gateway: Gateway) -> Any:
     return gateway._routes_with_only_this_gateway
 
 
-def wrap_target(target: InternalTarget) -> Target:
+def to_public_target(target: InternalTarget) -> Target:
     """Wrap an internal forwarding target in the `sipherd.Target` object that policies use."""
     view = Target.__new__(Target)
     view._parsed_uri = None
@@ -532,7 +532,7 @@ def wrap_target(target: InternalTarget) -> Target:
     return view
 
 
-def wrap_branch(target: InternalTarget, gateway: str | None) -> Branch:
+def create_public_branch(target: InternalTarget, gateway: str | None) -> Branch:
     """Wrap a forwarding target in the `sipherd.Branch` object that an `on_branch` handler
     receives.
     """
@@ -543,7 +543,7 @@ def wrap_branch(target: InternalTarget, gateway: str | None) -> Branch:
     return view
 
 
-def unwrap_target(target: Target | Uri | str) -> InternalTarget:
+def to_internal_target(target: Target | Uri | str) -> InternalTarget:
     """Convert a `sipherd.Target` or a URI from the policy to the core's internal target object."""
     if isinstance(target, Target):
         view = target

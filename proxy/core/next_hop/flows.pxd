@@ -16,7 +16,7 @@ cpdef bint is_reachable(WorkerContext worker, Target target) except -1
 cpdef switch_to_current_flow(WorkerContext worker, bytes aor, Target target)
 @cython.locals(target=Target)
 cpdef bytes party_address_after_reconnect(WorkerContext worker, bytes aor, bytes contact,
-    bytes real_address)
+    bytes nat_address)
 @cython.locals(flows=FlowTables, current=Address)
 cpdef Address phone_address_after_reconnect(WorkerContext worker, Message request, Address address)
 cpdef bytes format_connection_id(Address source)

@@ -56,16 +56,16 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
 
 
 def party_address_after_reconnect(
-    worker: WorkerContext, aor: bytes, contact: bytes, real_address: bytes
+    worker: WorkerContext, aor: bytes, contact: bytes, nat_address: bytes
 ) -> bytes:
     """Return the current address of a caller or callee whose phone may have reconnected.
 
-    This is normally `real_address`, the address stored for the call. If that connection has closed
+    This is normally `nat_address`, the address stored for the call. If that connection has closed
     and the phone with the Contact URI `contact` has registered again for `aor`, it is the new
     address.
     """
     target = target_for(contact)
-    target.received = real_address
+    target.received = nat_address
     if not is_reachable(worker, target):
         switch_to_current_flow(worker, aor, target)
     return target.received
@@ -82,13 +82,13 @@ def phone_address_after_reconnect(
     flows: FlowTables | None = worker.open_connection_tables
     if flows is None or not address.flow or flows.is_open(address.flow):
         return address
-    real_address = party_address_after_reconnect(
+    nat_address = party_address_after_reconnect(
         worker, request.to_addr.uri, request.request_uri, address.hostport_with_uri_params
     )
-    if b";flow=" not in real_address:
-        uri = parse_uri(b"sip:" + real_address)
+    if b";flow=" not in nat_address:
+        uri = parse_uri(b"sip:" + nat_address)
         return address_if_ip_literal(uri.host, uri.port)
-    current = parse_hostport_with_uri_params(real_address)
+    current = parse_hostport_with_uri_params(nat_address)
     return None if current is None or not flows.is_open(current.flow) else current
 
 
@@ -115,5 +115,5 @@ def response_destination(our_via: Via, next_via: Via) -> tuple[Address | None, b
     if address is None or not flow_param:
         return address, b"" if address is None else address.host
     transport, _, flow = flow_param.partition(b"-")
-    real_address = b"%b;transport=%b;flow=%b" % (address.hostport, transport, flow)
-    return parse_hostport_with_uri_params(real_address), address.host + flow_param
+    nat_address = b"%b;transport=%b;flow=%b" % (address.hostport, transport, flow)
+    return parse_hostport_with_uri_params(nat_address), address.host + flow_param

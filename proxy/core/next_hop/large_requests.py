@@ -20,7 +20,7 @@ _TCP_UNAVAILABLE_TTL_S: Final = 600.0
 TCP_UNAVAILABLE_CACHE_SIZE: Final = 4_096
 
 
-class LargeRequestTcpSelector:
+class TcpFallbackForLargeRequests:
     """Decides whether a request larger than `max_udp_bytes` bytes is sent over TCP instead of
     UDP.
     """

@@ -24,15 +24,15 @@ cdef inline char *put_flow_address(char *out, Bytes p, Py_ssize_t size, bint une
     return out + size
 
 cdef inline bytes _format_flow_token(
-    bytes param_prefix, bytes real_address, unsigned long long mac
+    bytes param_prefix, bytes nat_address, unsigned long long mac
 ):
     """Build a flow token from its parameter prefix, address and MAC."""
     cdef Py_ssize_t prefix_size = PyBytes_GET_SIZE(param_prefix)
-    cdef Py_ssize_t address_size = PyBytes_GET_SIZE(real_address)
+    cdef Py_ssize_t address_size = PyBytes_GET_SIZE(nat_address)
     cdef bytes result = PyBytes_FromStringAndSize(NULL, prefix_size + address_size + 17)
     cdef char *out = PyBytes_AS_STRING(result)
     memcpy(out, PyBytes_AS_STRING(param_prefix), prefix_size)
-    out = put_flow_address(out + prefix_size, real_address, address_size, False)
+    out = put_flow_address(out + prefix_size, nat_address, address_size, False)
     out[0] = c"~"
     put_hex16(<unsigned char *>out + 1, mac)
     return result
@@ -44,18 +44,18 @@ cdef inline bytes _unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssiz
     return result
 
 cpdef bytes flow_token(BranchAndRouteSigner signer, bytes param_prefix, bytes call_id,
-    bytes contact, bytes real_address)
-@cython.locals(offset=int, start=int, end=int, real_address=bytes)
+    bytes contact, bytes nat_address)
+@cython.locals(offset=int, start=int, end=int, nat_address=bytes)
 cpdef bytes nat_address_from_flow_tokens(
     BranchAndRouteSigner signer, bytes tokens, bytes param_prefix, bytes call_id, bytes contact
 )
 @cython.locals(p=Bytes, start=int, end=int, size=int, params_start=int, port=int, uri=Uri)
 cdef unsigned long long _flow_token_mac(
-    BranchAndRouteSigner signer, bytes call_id, bytes contact, bytes real_address
+    BranchAndRouteSigner signer, bytes call_id, bytes contact, bytes nat_address
 ) except? 0
 @cython.locals(index=int, start=Py_ssize_t, offset=Py_ssize_t, value=bytes, token=bytes)
-cpdef tuple edits_adding_callee_flow_token(
-    BranchAndRouteSigner signer, bytes route, Message response, bytes contact, bytes real_address
+cpdef tuple build_edits_to_add_callee_flow_token(
+    BranchAndRouteSigner signer, bytes route, Message response, bytes contact, bytes nat_address
 )
 @cython.locals(hostport=bytes, params=bytes, host=bytes, port=bytes, uri=bytes)
-cpdef bytes contact_with_address(bytes contact, bytes real_address)
+cpdef bytes contact_with_address(bytes contact, bytes nat_address)

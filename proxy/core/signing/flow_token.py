@@ -29,9 +29,9 @@ if not cython.compiled:
     ESCAPE_TABLE = bytes.maketrans(b";=", b"~+")
     UNESCAPE_TABLE = bytes.maketrans(b"~+", b";=")
 
-    def _format_flow_token(param_prefix: bytes, real_address: bytes, mac: int) -> bytes:
+    def _format_flow_token(param_prefix: bytes, nat_address: bytes, mac: int) -> bytes:
         """Build a flow token from its parameter prefix, address and MAC."""
-        return b"%b%b~%016x" % (param_prefix, real_address.translate(ESCAPE_TABLE), mac)
+        return b"%b%b~%016x" % (param_prefix, nat_address.translate(ESCAPE_TABLE), mac)
 
     def _unescape_flow_address(tokens: bytes, start: int, end: int) -> bytes:
         """Return the unescaped address between two offsets of a flow token."""
@@ -51,15 +51,15 @@ def flow_token(
     param_prefix: bytes,
     call_id: bytes,
     contact: bytes,
-    real_address: bytes,
+    nat_address: bytes,
 ) -> bytes:
     """Build a flow token: a signed Record-Route parameter with the real address of a party.
 
-    `real_address` is the address at which the party is reached through NAT, and `contact` its
+    `nat_address` is the address at which the party is reached through NAT, and `contact` its
     Contact URI. `param_prefix` is the parameter's prefix, `;caller=` or `;callee=`.
     """
     return _format_flow_token(
-        param_prefix, real_address, _flow_token_mac(signer, call_id, contact, real_address)
+        param_prefix, nat_address, _flow_token_mac(signer, call_id, contact, nat_address)
     )
 
 
@@ -76,23 +76,23 @@ def nat_address_from_flow_tokens(
         if end < 0:
             end = len(tokens)
         if end - start > _MAC_HEX_DIGITS and tokens[end - _MAC_HEX_DIGITS - 1] == ord("~"):
-            real_address = _unescape_flow_address(tokens, start, end - _MAC_HEX_DIGITS - 1)
+            nat_address = _unescape_flow_address(tokens, start, end - _MAC_HEX_DIGITS - 1)
             if matches_hex16(
                 tokens,
                 end - _MAC_HEX_DIGITS,
-                _flow_token_mac(signer, call_id, contact, real_address),
+                _flow_token_mac(signer, call_id, contact, nat_address),
             ):
-                return real_address
+                return nat_address
         tokens = slice_bytes(tokens, end, len(tokens))
         offset = find_text(tokens, param_prefix)
     return b""
 
 
 def _flow_token_mac(
-    signer: BranchAndRouteSigner, call_id: bytes, contact: bytes, real_address: bytes
+    signer: BranchAndRouteSigner, call_id: bytes, contact: bytes, nat_address: bytes
 ) -> int:
     """Return the message authentication code (MAC) of a flow token. It covers the Call-ID, the host
-    and port of the Contact, and the party's NAT address `real_address`.
+    and port of the Contact, and the party's NAT address `nat_address`.
     """
     p = contact
     size = len(contact)
@@ -104,22 +104,22 @@ def _flow_token_mac(
         port = scan_number(p, end + 1, params_start if params_start >= 0 else size, 65_535)
         if port > 0:
             return signer.flow_token_mac(
-                call_id, slice_bytes(contact, start, end), port, real_address
+                call_id, slice_bytes(contact, start, end), port, nat_address
             )
     uri = parse_uri(contact)
-    return signer.flow_token_mac(call_id, uri.host, uri.port or SIP_PORT, real_address)
+    return signer.flow_token_mac(call_id, uri.host, uri.port or SIP_PORT, nat_address)
 
 
-def edits_adding_callee_flow_token(
+def build_edits_to_add_callee_flow_token(
     signer: BranchAndRouteSigner,
     route: bytes,
     response: Message,
     contact: bytes,
-    real_address: bytes,
+    nat_address: bytes,
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the header edits that add the callee's flow token to a response's Record-Route.
 
-    The token carries `real_address`, the NAT address of the callee whose Contact URI is `contact`.
+    The token carries `nat_address`, the NAT address of the callee whose Contact URI is `contact`.
     A proxy may give each party a different Record-Route (RFC 3261 §16.7 step 8).
 
     `route` is the start of this server's Record-Route entry. The result is one (header index, new
@@ -132,14 +132,14 @@ def edits_adding_callee_flow_token(
     if not slice_equals(response.data, start, start + len(route), route):
         return ()
     value = response.value(index)
-    token = flow_token(signer, CALLEE_FLOW_TOKEN_PARAM, response.call_id, contact, real_address)
+    token = flow_token(signer, CALLEE_FLOW_TOKEN_PARAM, response.call_id, contact, nat_address)
     offset = find_text(value, ROUTE_SIGNATURE_PARAM)
     if offset < 0 or token in value:
         return ()
     return ((index, value[:offset] + token + value[offset:]),)
 
 
-def callee_contact_token(
+def sign_callee_contact(
     signer: BranchAndRouteSigner, message: Message, contact: bytes, host: bytes
 ) -> bytes:
     """Return a signed Record-Route parameter which proves that a Contact came from the callee.
@@ -154,17 +154,17 @@ def callee_contact_token(
         host: The host that sent the 2xx, which is signed too.
     """
     signed_data = b"%b%b %b" % (CALLEE_CONTACT_TOKEN_PARAM, parse_uri(contact).user, host)
-    return CALLEE_CONTACT_TOKEN_PARAM + signer.route_cookie(
+    return CALLEE_CONTACT_TOKEN_PARAM + signer.sign_record_route(
         message.call_id, message.from_tag, signed_data
     )
 
 
-def contact_with_address(contact: bytes, real_address: bytes) -> bytes:
-    """Return a Contact value whose host and port are replaced by `real_address`.
+def contact_with_address(contact: bytes, nat_address: bytes) -> bytes:
+    """Return a Contact value whose host and port are replaced by `nat_address`.
 
     This is used for a party whose NAT mapping has changed.
     """
-    hostport, _, params = real_address.partition(b";")
+    hostport, _, params = nat_address.partition(b";")
     host, _, port = hostport.rpartition(b":")
     uri = uri_with(parse_uri(contact), None, host, int(port))
     if params:  # a parameter must not occur twice (RFC 3261 §19.1.1)

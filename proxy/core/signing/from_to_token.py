@@ -19,7 +19,7 @@ FROM_TO_TOKEN_PARAM = b";names="
 CALLER_CONTACT_TOKEN_PARAM = b";caller-at="
 
 
-def encode_from_to_token(
+def encrypt_header_values_for_route(
     signer: BranchAndRouteSigner,
     call_id: bytes,
     values: list[bytes],
@@ -33,20 +33,20 @@ def encode_from_to_token(
     return param_prefix + encrypt_token(signer, call_id, values)
 
 
-def decode_from_to_token(
+def decrypt_header_values_from_route(
     signer: BranchAndRouteSigner,
     call_id: bytes,
     route_params: bytes,
     param_prefix: bytes = FROM_TO_TOKEN_PARAM,
 ) -> list[bytes]:
-    """Decrypt the From and To values that `encode_from_to_token` put into a parameter of this
-    server's Route entry; return [] if the parameter is missing or forged.
+    """Decrypt the From and To values that `encrypt_header_values_for_route` put into a parameter of
+    this server's Route entry; return [] if the parameter is missing or forged.
     """
     token = route_params.partition(param_prefix)[2].partition(b";")[0]
     return decrypt_token(signer, call_id, token)
 
 
-def contact_with_host(contact_value: bytes, address: bytes) -> bytes:
+def replace_host_in_contact(contact_value: bytes, address: bytes) -> bytes:
     """Return a Contact value that keeps its user part but points to another address.
 
     `address` holds the new host, port and URI parameters.

@@ -68,27 +68,27 @@ cdef class BranchAndRouteSigner:
     ) except? 0
     @cython.locals(suffix="unsigned long long")
     cpdef bytes make_via_branch(
-        self, Message request, bytes origin, unsigned long long loop_hash,
+        self, Message request, bytes source_host_id, unsigned long long loop_hash,
         unsigned long long target_hash
     )
     @cython.locals(suffix="unsigned long long")
     cpdef bint verify_via_branch(
-        self, bytes branch, bytes next_branch, bytes origin, Message response
+        self, bytes branch, bytes second_via_branch, bytes source_host_id, Message response
     ) except *
     @cython.locals(hasher=SipHash)
     cdef unsigned long long _branch_mac(
         self, bytes branch, bytes origin, Message message, unsigned long long suffix
     ) except? 0
-    cpdef bytes route_cookie(self, bytes call_id, bytes caller_tag, bytes did=*)
-    cpdef bint verify_route_cookie(
-        self, bytes data, Py_ssize_t offset, bytes call_id, bytes caller_tag, bytes did
+    cpdef bytes sign_record_route(self, bytes call_id, bytes caller_tag, bytes dialog_id=*)
+    cpdef bint verify_record_route_signature(
+        self, bytes data, Py_ssize_t offset, bytes call_id, bytes caller_tag, bytes dialog_id
     ) except -1
     @cython.locals(hasher=SipHash)
-    cdef unsigned long long _route_cookie_mac(self, bytes call_id, bytes caller_tag,
-        bytes did) except? 0
+    cdef unsigned long long _route_signature_mac(self, bytes call_id, bytes caller_tag,
+        bytes dialog_id) except? 0
     @cython.locals(hasher=SipHash)
     cpdef unsigned long long flow_token_mac(
-        self, bytes call_id, bytes host, unsigned long long port, bytes real_address
+        self, bytes call_id, bytes host, unsigned long long port, bytes nat_address
     ) except? 0
     @cython.locals(hasher=SipHash)
     cpdef unsigned long long token_mac(self, bytes call_id, bytes plaintext) except? 0

@@ -107,26 +107,28 @@ class BranchAndRouteSigner:
         return hasher.finalize() & _LOW_32_BITS
 
     def make_via_branch(
-        self, request: Message, origin: bytes, loop_hash: int, target_hash: int
+        self, request: Message, source_host_id: bytes, loop_hash: int, target_hash: int
     ) -> bytes:
         """Return the signed Via branch parameter with which `request` is forwarded.
 
-        `origin` identifies the source host. The arguments `loop_hash` and `target_hash` are the
-        results of the methods with the same names.
+        `source_host_id` identifies the source host. The arguments `loop_hash` and `target_hash` are
+        the results of the methods with the same names.
 
         Every worker and node computes the same branch for the same input. An ACK or CANCEL gets the
         same branch as its INVITE.
         """
         suffix = loop_hash << 32 | target_hash
-        return _format_branch(self._branch_mac(request.branch, origin, request, suffix), suffix)
+        return _format_branch(
+            self._branch_mac(request.branch, source_host_id, request, suffix), suffix
+        )
 
     def verify_via_branch(
-        self, branch: bytes, next_branch: bytes, origin: bytes, response: Message
+        self, branch: bytes, second_via_branch: bytes, source_host_id: bytes, response: Message
     ) -> bool:
         """Return True if the top Via branch of a response carries this cluster's signature.
 
-        `next_branch` is the branch of the second Via, and `origin` identifies the host from which
-        the request came. Both are covered by the signature.
+        `second_via_branch` is the branch of the second Via, and `source_host_id` identifies the
+        host from which the request came. Both are covered by the signature.
         """
         if len(branch) != OWN_VIA_BRANCH_LENGTH:
             return False
@@ -135,7 +137,9 @@ class BranchAndRouteSigner:
         except (ValueError, OverflowError):  # when compiled, a minus sign raises OverflowError
             return False
         return matches_hex16(
-            branch, len(_MAGIC_COOKIE), self._branch_mac(next_branch, origin, response, suffix)
+            branch,
+            len(_MAGIC_COOKIE),
+            self._branch_mac(second_via_branch, source_host_id, response, suffix),
         )
 
     def _branch_mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
@@ -149,36 +153,38 @@ class BranchAndRouteSigner:
         hasher.add_bytes(message.call_id)
         return hasher.finalize()
 
-    def route_cookie(self, call_id: bytes, caller_tag: bytes, did: bytes = b"") -> bytes:
+    def sign_record_route(self, call_id: bytes, caller_tag: bytes, dialog_id: bytes = b"") -> bytes:
         """Return the signature (cookie) that this server puts into its Record-Route for a dialog.
 
         It proves that an in-dialog request belongs to a call routed here, and authenticates the
-        dialog ID `did`.
+        dialog ID `dialog_id`.
         """
-        return _hex16(self._route_cookie_mac(call_id, caller_tag, did))
+        return _hex16(self._route_signature_mac(call_id, caller_tag, dialog_id))
 
-    def verify_route_cookie(
-        self, data: bytes, offset: int, call_id: bytes, caller_tag: bytes, did: bytes
+    def verify_record_route_signature(
+        self, data: bytes, offset: int, call_id: bytes, caller_tag: bytes, dialog_id: bytes
     ) -> bool:
         """Return True if the 16 characters at `offset` are this server's Route signature for a
         dialog.
         """
-        return matches_hex16(data, offset, self._route_cookie_mac(call_id, caller_tag, did))
+        return matches_hex16(
+            data, offset, self._route_signature_mac(call_id, caller_tag, dialog_id)
+        )
 
-    def _route_cookie_mac(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
+    def _route_signature_mac(self, call_id: bytes, caller_tag: bytes, dialog_id: bytes) -> int:
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
         hasher.add_number(_ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR | len(call_id) | len(caller_tag) << 24)
         hasher.add_bytes(call_id)
         hasher.add_bytes(caller_tag)
-        if did:
-            hasher.add_bytes(did)
+        if dialog_id:
+            hasher.add_bytes(dialog_id)
         return hasher.finalize()
 
-    def flow_token_mac(self, call_id: bytes, host: bytes, port: int, real_address: bytes) -> int:
+    def flow_token_mac(self, call_id: bytes, host: bytes, port: int, nat_address: bytes) -> int:
         """Return the MAC that signs a flow token.
 
-        It binds a Contact's host and port to the party's real address `real_address`, for one
+        It binds a Contact's host and port to the party's real address `nat_address`, for one
         Call-ID.
         """
         hasher = _shared_hasher
@@ -188,7 +194,7 @@ class BranchAndRouteSigner:
         )
         hasher.add_bytes(call_id)
         hasher.add_bytes(host)
-        hasher.add_bytes(real_address)
+        hasher.add_bytes(nat_address)
         return hasher.finalize()
 
     def token_mac(self, call_id: bytes, plaintext: bytes) -> int:

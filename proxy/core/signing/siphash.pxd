@@ -63,5 +63,5 @@ cdef class SipHash:
 cdef SipHash _shared_hasher
 
 cpdef unsigned long long siphash(
-    unsigned long long key0, unsigned long long key1, unsigned long long number, bytes data
+    unsigned long long key0, unsigned long long key1, unsigned long long prefix_u64, bytes data
 ) except? 0

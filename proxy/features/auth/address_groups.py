@@ -62,10 +62,10 @@ class AddressGroups(Feature):
 
         The columns are grp, ip, mask, port, proto, pattern and context_info.
         """
-        for _ in self.replace_rules_in_steps(rows):
+        for _ in self.load_rows_incrementally(rows):
             pass
 
-    def replace_rules_in_steps(self, rows: Iterable[DatabaseRow]) -> Iterator[None]:
+    def load_rows_incrementally(self, rows: Iterable[DatabaseRow]) -> Iterator[None]:
         """Replace all entries with `rows`, as a generator that yields after each batch of rows.
 
         The old entries apply until the generator ends.

@@ -61,7 +61,7 @@ cdef class Authentication(Feature):
     cpdef Credentials _credentials_for_realm(self, ServerRequest request, int header, bytes realm)
     @cython.locals(lines=bytes, header_prefix=bytes, nonce=bytes, offered=tuple, algorithm=int)
     cpdef challenge(self, ServerRequest request, bint as_registrar, bytes realm, bint stale,
-        int weaker_than=*)
+        int weaker_than_algorithm=*)
     @cython.locals(request_uri=bytes)
     cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials credentials) except *
     @cython.locals(kind=int, record=bytes, method=bytes, body=bytes, is_correct=bint)
@@ -73,8 +73,8 @@ cdef class Authentication(Feature):
         self, ServerRequest request, Credentials credentials, long long issued_ms) except -2
     cpdef long long nonce_issued_ms(self, Credentials credentials, bytes realm,
         bytes source) except? 0
-    cpdef SubscriberQuery subscriber_query(self, bytes name, bytes realm, bytes domain,
-                                      bytes full_name=*)
+    cpdef SubscriberQuery build_subscriber_query(self, bytes username, bytes realm, bytes domain,
+                                      bytes username_with_domain=*)
     @cython.locals(message=Message, index=int, credentials=Credentials)
     cpdef consume_credentials(self, ServerRequest request, bytes realm)
     cpdef bint _is_in_user_realm(self, ServerRequest request, User user, Uri uri) except *

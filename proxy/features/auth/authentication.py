@@ -22,7 +22,7 @@ from proxy.dialog.rejection_sources import (
 )
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
-from proxy.features.auth.policy_password import subscriber_with_password
+from proxy.features.auth.policy_password import build_subscriber_from_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
@@ -218,13 +218,13 @@ class Authentication(Feature):
         as_registrar: bool,
         realm: bytes,
         stale: bool,
-        weaker_than: int = 0,
+        weaker_than_algorithm: int = 0,
     ) -> None:
         """Reply with one digest challenge per algorithm, strongest first (RFC 8760).
 
         The status is 401 if `as_registrar` is True, and otherwise 407. `stale` adds `stale=true`,
-        which tells the phone to retry with the new nonce. If `weaker_than` names an algorithm, only
-        weaker ones are offered.
+        which tells the phone to retry with the new nonce. If `weaker_than_algorithm` names an
+        algorithm, only weaker ones are offered.
         """
         header_prefix = b"WWW-Authenticate: " if as_registrar else b"Proxy-Authenticate: "
         lines = b""
@@ -232,7 +232,10 @@ class Authentication(Feature):
         if len(offered) > 1 and MD5 in offered and _supports_only_md5(request.message):
             offered = (MD5,)
         for algorithm in offered:
-            if weaker_than and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[weaker_than]:
+            if (
+                weaker_than_algorithm
+                and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[weaker_than_algorithm]
+            ):
                 continue
             nonce = self.nonce_issuer.generate(
                 request.worker.wall_ms, realm, algorithm, request.source.host
@@ -377,12 +380,12 @@ class Authentication(Feature):
 
         The same sequence of queries is tried as in `_authenticate_user`, but only in the cache.
         """
-        query = self.subscriber_query(credentials.username, credentials.realm, domain)
+        query = self.build_subscriber_query(credentials.username, credentials.realm, domain)
         attempt = 0
         while True:
             result = self.user_lookup.user_cache.get_result(query.cache_key)
             attempt += 1
-            next_query = self.next_subscriber_query(credentials, domain, attempt)
+            next_query = self.build_next_subscriber_query(credentials, domain, attempt)
             if next_query is None or (result.lookup_status == RESULT_FOUND and not query.full_name):
                 return result
             query = next_query
@@ -445,7 +448,7 @@ class Authentication(Feature):
         worker = request.worker
         if not self.nonce_issuer.was_issued_by_this_node(credentials.nonce):
             return 0  # the issuing node is unreachable, or the phone has a new connection
-        request_hash = self.nonce_issuer.retransmission_hash(
+        request_hash = self.nonce_issuer.hash_datagram_and_source(
             request.message.data, request.source.hostport
         )
         nc = credentials.nc if credentials.nc else 1
@@ -460,40 +463,46 @@ class Authentication(Feature):
             worker.counters.add(NONCES_EVICTED, 1)
         return 1 if verdict in (NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION) else 0
 
-    def next_subscriber_query(
-        self, credentials: Credentials, domain: bytes, tried_count: int
+    def build_next_subscriber_query(
+        self, credentials: Credentials, domain: bytes, failed_query_count: int
     ) -> SubscriberQuery | None:
         """Return the next database query to try for the user in the credentials, or None.
 
-        `tried_count` is the number of queries that have found no user so far. Several queries may
-        be needed, for two reasons. Domains that share a realm may each have their own users. A
-        username may also include the domain, and phones differ in whether that domain is part of
-        the HA1.
+        `failed_query_count` is the number of queries that have found no user so far. Several
+        queries may be needed, for two reasons. Domains that share a realm may each have their own
+        users. A username may also include the domain, and phones differ in whether that domain is
+        part of the HA1.
         """
         name, realm = credentials.username, credentials.realm
-        if tried_count == 1 and domain != realm:
-            return self.subscriber_query(name, realm, realm)
+        if failed_query_count == 1 and domain != realm:
+            return self.build_subscriber_query(name, realm, realm)
         user, at_sign, name_domain = name.rpartition(b"@")
-        if tried_count > 3 or not at_sign or not user or name_domain.lower() not in (domain, realm):
+        if (
+            failed_query_count > 3
+            or not at_sign
+            or not user
+            or name_domain.lower() not in (domain, realm)
+        ):
             return None
-        return self.subscriber_query(
-            user, realm, name_domain.lower(), name if tried_count < 3 else b""
+        return self.build_subscriber_query(
+            user, realm, name_domain.lower(), name if failed_query_count < 3 else b""
         )
 
-    def subscriber_query(
-        self, name: bytes, realm: bytes, domain: bytes, full_name: bytes = b""
+    def build_subscriber_query(
+        self, username: bytes, realm: bytes, domain: bytes, username_with_domain: bytes = b""
     ) -> SubscriberQuery:
-        """Build the query that fetches the password or HA1 values of the user `name` from the
-        `subscriber` table. `full_name` is the digest username if that has the form name@domain.
+        """Build the query that fetches the password or HA1 values of the user `username` from the
+        `subscriber` table. `username_with_domain` is the digest username if that has the form
+        name@domain.
         """
         rules = self.rules
         return SubscriberQuery(
-            name,
+            username,
             realm,
             domain,
             use_domain=rules.use_domain,
             calculate_ha1=rules.calculate_ha1 and not self.uses_policy_passwords,
-            full_name=full_name,
+            full_name=username_with_domain,
         )
 
     def consume_credentials(self, request: ServerRequest, realm: bytes) -> None:
@@ -692,7 +701,7 @@ def _verify_policy_password(
     """Verify digest credentials against a `password` that the policy supplies, and return the user.
     On failure, report it and return None.
     """
-    subscriber = subscriber_with_password(credentials.username, credentials.realm, password)
+    subscriber = build_subscriber_from_password(credentials.username, credentials.realm, password)
     if auth.verify_response(request, credentials, subscriber):
         return User(credentials.username.removesuffix(b"@" + domain), credentials.realm, domain)
     auth.report_auth_failure(request, credentials, subscriber)
@@ -712,7 +721,7 @@ async def _authenticate_user(
     or the request was handed to another worker.
     """
     realm = credentials.realm
-    query: SubscriberQuery | None = auth.subscriber_query(credentials.username, realm, domain)
+    query: SubscriberQuery | None = auth.build_subscriber_query(credentials.username, realm, domain)
     attempt = 0
     while query is not None:
         result = None if refresh else auth.user_lookup.get_cached(query)
@@ -727,7 +736,7 @@ async def _authenticate_user(
             return User(query.username, realm, query.domain)
         attempt += 1
         is_found = result.lookup_status == RESULT_FOUND and not query.full_name
-        query = None if is_found else auth.next_subscriber_query(credentials, domain, attempt)
+        query = None if is_found else auth.build_next_subscriber_query(credentials, domain, attempt)
     return None
 
 

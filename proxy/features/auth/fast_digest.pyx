@@ -356,7 +356,9 @@ cdef class DigestFastPath:
         serial = parse_hex8(nonce_text + 12) << 32 | parse_hex8(nonce_text + 20)
         if nonces.node_id != 0 and serial >> 48 != nonces.node_id:
             return None  # another node records the use of this nonce
-        request_hash = nonces.retransmission_hash(request.message.data, request.source.hostport)
+        request_hash = nonces.hash_datagram_and_source(
+            request.message.data, request.source.hostport
+        )
         try:
             verdict = auth.used_nonces.record_use(
                 serial if serial else 1, issued_ms, <unsigned int>nc, request_hash, worker.wall

@@ -40,7 +40,7 @@ cdef class DigestNonceIssuer:
     ) except? 0
     @cython.locals(p="const unsigned char *", aligned_size=Py_ssize_t, offset=Py_ssize_t,
                    hash_value="unsigned long long")
-    cpdef unsigned long long retransmission_hash(self, bytes data, bytes hostport) except? 0
+    cpdef unsigned long long hash_datagram_and_source(self, bytes data, bytes hostport) except? 0
     cpdef bint was_issued_by_this_node(self, bytes nonce) except *
     cpdef bint is_fresh(self, long long issued_ms, long long now_ms) except *
     @cython.locals(signed_data=bytes)

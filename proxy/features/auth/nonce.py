@@ -106,7 +106,7 @@ class DigestNonceIssuer:
         """Return True if a nonce issued at `issued_ms` has not expired."""
         return issued_ms - _MAX_CLOCK_SKEW_MS <= now_ms < issued_ms + self.lifetime_ms
 
-    def retransmission_hash(self, data: bytes, hostport: bytes) -> int:
+    def hash_datagram_and_source(self, data: bytes, hostport: bytes) -> int:
         """Return a hash of a datagram and its source, used to recognise retransmissions.
 
         The hash is keyed, because an attacker could otherwise force a collision by varying the

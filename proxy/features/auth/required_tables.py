@@ -10,7 +10,7 @@ from proxy.core.hooks import Feature, PolicyHandler
 from proxy.dialog.rejection_sources import REJECTED_DATABASE_FAILURE
 
 
-class RejectUntilTablesLoaded(Feature):
+class DatabaseReadinessGate(Feature):
     """A feature that is installed only while a required database table is unread."""
 
     def __init__(self, names: Iterable[str]) -> None:
@@ -21,13 +21,13 @@ class RejectUntilTablesLoaded(Feature):
         return policy if request.in_dialog else _reject_as_unavailable
 
 
-def mark_table_as_read(worker: WorkerContext, name: str) -> None:
+def mark_table_as_loaded(worker: WorkerContext, name: str) -> None:
     """Record that a worker has a table's rows. After the last required table, it serves."""
-    required = worker.features.get(RejectUntilTablesLoaded)
+    required = worker.features.get(DatabaseReadinessGate)
     if required is not None:
         required.unread_names.discard(name)
         if not required.unread_names:
-            worker.features[RejectUntilTablesLoaded] = None
+            worker.features[DatabaseReadinessGate] = None
 
 
 async def _reject_as_unavailable(request: Any) -> None:

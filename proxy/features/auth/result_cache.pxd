@@ -17,7 +17,7 @@ cdef class CachedUserQueryResult:
 
 
 @cython.locals(cached_result=CachedUserQueryResult)
-cpdef CachedUserQueryResult make_cached_result(int state, bytes body, long long now)
+cpdef CachedUserQueryResult make_user_query_result(int state, bytes body, long long now)
 
 
 cdef class UserCache:

@@ -55,7 +55,7 @@ class CachedUserQueryResult:
     record_version: int
 
 
-def make_cached_result(state: int, body: bytes, now: int) -> CachedUserQueryResult:
+def make_user_query_result(state: int, body: bytes, now: int) -> CachedUserQueryResult:
     """Wrap the result of a user query in a `CachedUserQueryResult`, without storing it in the
     shared cache.
     """
@@ -82,9 +82,9 @@ class UserCache:
 
     def get_result(self, key: bytes) -> CachedUserQueryResult:
         """Return the cached result for a key; its state is `RESULT_PENDING` if there is none."""
-        payload, commit_stamp = self.table.read_with_commit_stamp(key)
+        payload, cas_token = self.table.read_with_cas_token(key)
         cached_result = CachedUserQueryResult.__new__(CachedUserQueryResult)
-        cached_result.record_version = commit_stamp
+        cached_result.record_version = cas_token
         cached_result.encoded_rows = b""
         cached_result.lookup_status = _RESULT_PENDING
         cached_result.result_received_at = cached_result.last_query_sent_at = 0
@@ -127,7 +127,7 @@ class UserCache:
             and now < cached_result.result_received_at + self.max_age_while_db_down_s
         )
 
-    def try_reserve_database_lookup(
+    def try_lock_key_for_database_query(
         self, key: bytes, cached_result: CachedUserQueryResult, now: int
     ) -> bool:
         """Reserve the right to query the database for a key, so that only one process does so.
@@ -163,8 +163,8 @@ class UserCache:
             return False
         try:
             for _ in range(_MAX_CACHE_WRITE_ATTEMPTS):
-                commit_stamp = self.table.read_with_commit_stamp(key)[1]
-                if self._write_entry_if_unchanged(key, commit_stamp, state, now, now, body):
+                cas_token = self.table.read_with_cas_token(key)[1]
+                if self._write_entry_if_unchanged(key, cas_token, state, now, now, body):
                     return True
         except (TableFull, LockTimeout):
             pass
@@ -174,10 +174,10 @@ class UserCache:
         """Remove a cached result, forcing a new query; return True if one was removed."""
         try:
             for _ in range(_MAX_CACHE_WRITE_ATTEMPTS):
-                payload, commit_stamp = self.table.read_with_commit_stamp(key)
+                payload, cas_token = self.table.read_with_cas_token(key)
                 if payload is None:
                     return False
-                if self.table.commit(key, commit_stamp, None, 0, 0):
+                if self.table.commit(key, cas_token, None, 0, 0):
                     return True
         except ShmError:
             pass
@@ -190,13 +190,13 @@ class UserCache:
         """
         if now != self._negative_result_count_updated_at:
             self._negative_result_count_updated_at = now
-            self._negative_result_count = self.table.statistics_total
+            self._negative_result_count = self.table.total_item_count
         return self._negative_result_count * _CACHE_SLOTS_PER_NEGATIVE_RESULT >= self.table.capacity
 
     def _write_entry_if_unchanged(
         self,
         key: bytes,
-        commit_stamp: int,
+        cas_token: int,
         state: int,
         fetched_at: int,
         queried_at: int,
@@ -209,4 +209,4 @@ class UserCache:
             expires_at = max(fetched_at + self.negative_ttl, queried_at + _QUERY_RETRY_SECONDS)
             self._negative_result_count += 1
         gauge_value = 0 if state == _RESULT_FOUND else 1
-        return self.table.commit(key, commit_stamp, head + body, expires_at, gauge_value)
+        return self.table.commit(key, cas_token, head + body, expires_at, gauge_value)

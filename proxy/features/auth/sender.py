@@ -58,4 +58,4 @@ def record_billing_account(request: ProxyRequest, user: User) -> None:
     if forwarding.is_invite or request.method in ("REFER", "MESSAGE"):
         forwarding.authenticated_caller = user.aor
     if forwarding.is_invite and forwarding.dialog is not None and not request.in_dialog:
-        forwarding.dialog.set_extension(b"account", forwarding.authenticated_caller)
+        forwarding.dialog.set_optional_field(b"account", forwarding.authenticated_caller)

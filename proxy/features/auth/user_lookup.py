@@ -19,7 +19,7 @@ from proxy.features.auth.result_cache import (
     USER_QUERY_RETRY_INTERVAL_S,
     CachedUserQueryResult,
     UserCache,
-    make_cached_result,
+    make_user_query_result,
 )
 from proxy.features.auth.user_queries import AliasQuery, ColumnValue, ResultRows, UserQuery
 from proxy.limits import bounds
@@ -60,7 +60,7 @@ class PendingUserQuery(AsyncOperation):
     """
 
     def __init__(self, user_lookup: UserLookup, query: UserQuery) -> None:
-        self.init_as_not_started()
+        self.init_fields()
         self.user_lookup = user_lookup
         self.query = query
 
@@ -243,7 +243,7 @@ class UserLookup:
         `cached_result` is the query's current cache entry, which records when the query was last
         sent.
         """
-        if self.user_cache.try_reserve_database_lookup(
+        if self.user_cache.try_lock_key_for_database_query(
             query.cache_key, cached_result, self.worker.wall
         ):
             self._start_query(query)
@@ -252,7 +252,7 @@ class UserLookup:
         """Reserve the right to query the database for a key; False if another process already
         does.
         """
-        return self.user_cache.try_reserve_database_lookup(
+        return self.user_cache.try_lock_key_for_database_query(
             key, self.user_cache.get_result(key), self.worker.wall
         )
 
@@ -272,7 +272,7 @@ class UserLookup:
         self.mark_db_up()
         state = RESULT_NOT_FOUND if body is None else RESULT_FOUND
         self.user_cache.store_result(key, state, body or b"", self.worker.wall)
-        self._resume_waiters(key, make_cached_result(state, body or b"", self.worker.wall))
+        self._resume_waiters(key, make_user_query_result(state, body or b"", self.worker.wall))
         self.other_workers_notifier(bytes((state,)) + key)
 
     def on_query_failed(self, key: bytes, failure_code: int) -> None:
@@ -309,7 +309,9 @@ class UserLookup:
             return
         self.mark_db_up()
         if state == RESULT_NOT_FOUND:
-            self._resume_waiters(key, make_cached_result(RESULT_NOT_FOUND, b"", self.worker.wall))
+            self._resume_waiters(
+                key, make_user_query_result(RESULT_NOT_FOUND, b"", self.worker.wall)
+            )
         elif key in self.waiters_by_cache_key:
             result = self.user_cache.get_result(key)
             self._resume_waiters(

@@ -93,14 +93,16 @@ class SubscriberQuery(UserQuery):
         )
 
 
-def subscriber_cache_key(username: bytes, realm: bytes, domain: bytes, full_name: bytes) -> bytes:
-    """Return the key under which a subscriber's HA1 values are cached. `full_name` is the digest
-    username if that has the form name@domain, and otherwise empty.
+def subscriber_cache_key(
+    username: bytes, realm: bytes, domain: bytes, username_with_domain: bytes
+) -> bytes:
+    """Return the key under which a subscriber's HA1 values are cached. `username_with_domain` is
+    the digest username if that has the form name@domain, and otherwise empty.
     """
     key = b"s" + realm + b"\0" + username
     if domain and domain != realm:
         key = b"s" + domain + b"\0" + username + b"\0" + realm
-    return key + b"\0" + full_name if full_name else key
+    return key + b"\0" + username_with_domain if username_with_domain else key
 
 
 class AliasQuery(UserQuery):

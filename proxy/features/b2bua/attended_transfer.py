@@ -17,7 +17,7 @@ from proxy.dialog.bridge import (
     STEP_REQUESTING_SDP_OFFER,
     CallPartyReference,
     TransferState,
-    is_leg_answered_by_server,
+    is_leg_answered_locally,
     read_parking_state,
     store_transfer_state,
 )
@@ -28,8 +28,8 @@ from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
-from proxy.features.b2bua.reinvite import Reinvite, ignore_sdp
-from proxy.features.topology_hiding.b2bua_tags import unmask_and_parse_replaces
+from proxy.features.b2bua.reinvite import Reinvite, noop_sdp_callback
+from proxy.features.topology_hiding.b2bua_tags import decrypt_and_parse_replaces_header
 from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.sip.message import Message
 from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp, with_sdp
@@ -52,7 +52,7 @@ def find_consultation_call(
     Return the transferor's end of that call and its dialog record, or None if the call is unknown
     or cannot be used for the transfer.
     """
-    call_id, to_tag, from_tag = unmask_and_parse_replaces(
+    call_id, to_tag, from_tag = decrypt_and_parse_replaces_header(
         bridged_calls.worker.branch_and_route_signer, replaces
     )
     transferor_contact = normalize_contact(remote_target(refer))
@@ -81,20 +81,20 @@ def find_consultation_call(
     return None
 
 
-def cancel_early_consultation(
-    bridged_calls: BridgedCalls, call_end: CallPartyReference, record: DialogRecord
+def cancel_ringing_consultation_call(
+    bridged_calls: BridgedCalls, call_party: CallPartyReference, record: DialogRecord
 ) -> bytes:
     """Cancel a consultation call that is still ringing, and return its target's URI.
 
     The target is then called again on behalf of the transferee, because an early dialog can be
     neither bridged nor replaced at its UAS (RFC 3891 §3).
     """
-    dialog = bridged_calls.load_dialog(call_end.dialog_key)
+    dialog = bridged_calls.load_dialog(call_party.dialog_key)
     if dialog is not None:
-        dialog.edit_record(
+        dialog.modify_record(
             partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridged_calls.worker.wall)
         )
-        bridged_calls.notify_owning_worker(call_end.dialog_key)
+        bridged_calls.notify_owning_worker(call_party.dialog_key)
     return record.to_uri
 
 
@@ -148,14 +148,14 @@ def request_target_offer(
     if (
         target_call is None
         or not target_call.is_live
-        or not target_call.edit_record(store_offer_request)
+        or not target_call.modify_record(store_offer_request)
     ):
         return False
     bridged_calls.notify_owning_worker(transfer_state.target_call_key)
     return True
 
 
-class ReinviteForTransferTargetSdp(Reinvite):
+class TransferTargetSdpFetcher(Reinvite):
     """The re-INVITE that asks the transfer target of an attended transfer for its SDP, in the
     consultation call.
 
@@ -165,8 +165,8 @@ class ReinviteForTransferTargetSdp(Reinvite):
 
     def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
         self.bridged_calls = transfer.bridged_calls
-        end = transfer_state.transferor_endpoint(transfer.dialog_key).other_party_endpoint
-        super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
+        end = transfer_state.transferor_endpoint(transfer.dialog_key).opposite_party
+        super().__init__(transfer, end, "transferee_reinvite_cseq", b"", noop_sdp_callback)
         if transfer_state.sends_offer_to_target:
             self.cseq_field_in_transfer_state = "target_reinvite_cseq"
             self.offer = transfer_state.transferee_updated_sdp
@@ -211,7 +211,11 @@ class ReinviteForTransferTargetSdp(Reinvite):
         The SDP, as rewritten by any media relay, or the failure is passed to the worker that runs
         the transfer.
         """
-        dialog, response, self.on_sdp = self.transfer.load_dialog(), self.final_response, ignore_sdp
+        dialog, response, self.on_sdp = (
+            self.transfer.load_dialog(),
+            self.final_response,
+            noop_sdp_callback,
+        )
         if (
             self.bridged_calls.reinvites_for_target_sdp_offer.get(self.recipient.dialog_key)
             is not self
@@ -247,7 +251,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
         """
         party = self.bridged_calls.find_party(self.recipient)
         if party is None or (
-            not self.recipient.is_caller and is_leg_answered_by_server(party.record, party.leg)
+            not self.recipient.is_caller and is_leg_answered_locally(party.record, party.leg)
         ):
             return False
         return is_hold_offer(offer)
@@ -265,11 +269,11 @@ class ReinviteForTransferTargetSdp(Reinvite):
         if self.received_sdp:
             self.send_ack(inactive_sdp(self.received_sdp))
         transfer_state.sends_offer_to_target = 1
-        self.transfer.set_fields_in_transfer_state(sends_offer_to_target=1)
-        ReinviteForTransferTargetSdp(self.transfer, transfer_state).send_reinvite()
+        self.transfer.set_stored_fields(sends_offer_to_target=1)
+        TransferTargetSdpFetcher(self.transfer, transfer_state).send_reinvite()
         return True
 
-    def close(self, transfer_state: TransferState) -> None:
+    def clean_up_after_failed_transfer(self, transfer_state: TransferState) -> None:
         """Clean up the consultation call (transferor to transfer target) after the attended
         transfer has failed.
 
@@ -281,13 +285,17 @@ class ReinviteForTransferTargetSdp(Reinvite):
             hold_sdp = inactive_sdp(transfer_state.transferee_updated_sdp)
             if transfer_state.transferee_sdp:
                 Reinvite(
-                    self.transfer, self.recipient, "transferor_hold_cseq", hold_sdp, ignore_sdp
+                    self.transfer,
+                    self.recipient,
+                    "transferor_hold_cseq",
+                    hold_sdp,
+                    noop_sdp_callback,
                 ).send_reinvite()
         elif transfer_state.transferee_sdp:
             self.cseq = transfer_state.transferee_reinvite_cseq
             self.send_ack(transfer_state.transferee_sdp)
         if dialog is not None:
-            dialog.edit_record(
+            dialog.modify_record(
                 partial(self.bridged_calls.store_transfer_and_update_timers, transfer_state=None)
             )
             _release_transfer_target(self.bridged_calls, dialog)
@@ -324,7 +332,7 @@ class ReinviteForTransferTargetSdp(Reinvite):
             store_transfer_state(record, stored_state)
             return True
 
-        if transfer_call.edit_record(store_result):
+        if transfer_call.modify_record(store_result):
             self.bridged_calls.notify_owning_worker(transfer_state.target_call_key)
 
 
@@ -353,7 +361,7 @@ def restore_consultation_call(
             and bridged_calls.store_transfer_and_update_timers(record, stored_state)
         )
 
-    if dialog.edit_record(store_failure):
+    if dialog.modify_record(store_failure):
         bridged_calls.notify_owning_worker(transfer_state.target_call_key)
     else:
         _release_transfer_target(bridged_calls, dialog)

@@ -12,37 +12,37 @@ from proxy.constants import (
     LISTENER_ID_FOR_IPC_MESSAGES,
     reason_phrase,
 )
-from proxy.core.client_request import ignore_status
+from proxy.core.client_request import noop_status_callback
 from proxy.core.context import WorkerContext
 from proxy.dialog.bridge import (
     CallPartyReference,
     TransferState,
-    is_leg_answered_by_server,
+    is_leg_answered_locally,
     last_sent_cseq,
     store_transfer_state,
 )
-from proxy.dialog.bridged import bridged_dialog
+from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.local_requests import HeadersAndBody, build_in_dialog_request
-from proxy.dialog.record import read_leg_string
+from proxy.dialog.record import read_leg_field
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
-from proxy.features.b2bua.local_leg import ParkingUas
-from proxy.features.b2bua.loopback import SipRequestLoopback
+from proxy.features.b2bua.local_leg import CallParkingUas
+from proxy.features.b2bua.loopback import InternalRequestInjector
 from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.sdp_origin import rewrite_sdp_origin
-from proxy.features.toll_fraud.destinations import may_originate_in_dialog_request
-from proxy.features.topology_hiding.b2bua_tags import mask_tag_and_cseq_in_request
+from proxy.features.toll_fraud.destinations import may_send_generated_in_dialog_request
+from proxy.features.topology_hiding.b2bua_tags import rewrite_tag_and_cseq_for_recipient
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
-from proxy.features.uac.dialog_requests import InDialogSender, current_routing_to_party
+from proxy.features.uac.dialog_requests import InDialogSender, current_in_dialog_destination
 
 
-class DialogWithLeg(NamedTuple):
+class DialogAndCalleeLeg(NamedTuple):
     """A dialog with its decoded record and one callee leg."""
 
     dialog: Dialog
@@ -63,8 +63,8 @@ class BridgedCalls:
         self.worker = worker
         self.dialog_tracker = dialog_tracker
         self.in_dialog_sender = in_dialog_sender
-        self.channel_to_own_policy = SipRequestLoopback(worker)
-        self.uas_for_call_parking = ParkingUas(self)
+        self.channel_to_own_policy = InternalRequestInjector(worker)
+        self.uas_for_call_parking = CallParkingUas(self)
         self.transfers: dict[bytes, Any] = {}  # running transfers, by the REFER's dialog key
         # pending offer requests, by consultation dialog key
         self.reinvites_for_target_sdp_offer: dict[bytes, Any] = {}
@@ -73,14 +73,14 @@ class BridgedCalls:
         """Return the current state of the dialog under `key`, or None."""
         return self.dialog_tracker.get_dialog(key)
 
-    def find_party(self, call_end: CallPartyReference) -> DialogWithLeg | None:
+    def find_party(self, call_party: CallPartyReference) -> DialogAndCalleeLeg | None:
         """Return the dialog, record and leg of a party, or None if they no longer exist."""
-        dialog = self.load_dialog(call_end.dialog_key)
+        dialog = self.load_dialog(call_party.dialog_key)
         record = None if dialog is None else dialog.record()
-        leg = None if record is None else record.find_callee(call_end.callee_tag)
+        leg = None if record is None else record.find_callee(call_party.callee_tag)
         if dialog is None or record is None or leg is None:
             return None
-        return DialogWithLeg(dialog, record, leg)
+        return DialogAndCalleeLeg(dialog, record, leg)
 
     def store_transfer_and_update_timers(
         self, record: DialogRecord, transfer_state: TransferState | None
@@ -94,11 +94,11 @@ class BridgedCalls:
         )
         return True
 
-    def status_line_of_ended_call(self, key: bytes) -> bytes:
-        """Return the final status and reason phrase of the ended call with the dialog key `key`.
-        The result is empty if the call is still live or unknown.
+    def final_status_of_ended_call(self, dialog_key: bytes) -> bytes:
+        """Return the final status and reason phrase of the ended call with the dialog key
+        `dialog_key`. The result is empty if the call is still live or unknown.
         """
-        dialog = self.load_dialog(key)
+        dialog = self.load_dialog(dialog_key)
         if dialog is None or dialog.is_live:
             return b""
         record = dialog.record()
@@ -109,32 +109,33 @@ class BridgedCalls:
             record.rejection_phrase or reason_phrase(record.end_code),
         )
 
-    def find_bridged_dialog(self, dialog: Dialog) -> Dialog | None:
+    def find_dialog_bridged_to(self, dialog: Dialog) -> Dialog | None:
         """Return the dialog that `dialog` is bridged to, or None if there is none.
 
         The `from_caller` of the result is set as if the current message had arrived in that other
         dialog.
         """
-        return bridged_dialog(self.dialog_tracker, dialog)
+        return find_other_dialog_of_bridge(self.dialog_tracker, dialog)
 
-    def notify_owning_worker(self, key: bytes) -> None:
-        """Tell the worker that owns the dialog `key` to carry out the pending actions that are
-        stored in the dialog record.
+    def notify_owning_worker(self, dialog_key: bytes) -> None:
+        """Tell the worker that owns the dialog `dialog_key` to carry out the pending actions that
+        are stored in the dialog record.
 
         Examples are the next transfer step or a BYE. If this worker is the owner, it runs them at
         once.
         """
-        if not self.send_to_owning_worker(key, key):
-            self.in_dialog_sender.run_pending_dialog_actions(key)
+        if not self.send_to_owning_worker(dialog_key, dialog_key):
+            self.in_dialog_sender.send_due_requests_for_dialog(dialog_key)
 
-    def send_to_owning_worker(self, key: bytes, payload: bytes) -> bool:
-        """Send an internal message to the worker that handles the Call-ID of the dialog `key`.
+    def send_to_owning_worker(self, dialog_key: bytes, internal_message: bytes) -> bool:
+        """Send an internal message to the worker that handles the Call-ID of the dialog
+        `dialog_key`.
 
-        `payload` is a dialog key or a SIP response; see `BridgeManager.on_worker_message`. Return
-        False, without sending, if this worker handles that Call-ID itself.
+        `internal_message` is a dialog key or a SIP response; see `BridgeManager.on_worker_message`.
+        Return False, without sending, if this worker handles that Call-ID itself.
         """
-        call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over_to_call_id_owner
-        data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", payload])
+        call_id, hand_over = dialog_key.partition(b"\0")[0], self.worker.hand_over_to_call_id_owner
+        data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", internal_message])
         kind = BRIDGED_LEG_ACTION_DUE_IPC_TYPE.to_bytes(1, "little")
         return hand_over is not None and hand_over(LISTENER_ID_FOR_IPC_MESSAGES, b"", kind + data)
 
@@ -162,21 +163,24 @@ class BridgedCalls:
             transfer_state.transferee_sdp,
         )
 
-    def build_ack(self, call_end: CallPartyReference, cseq: int, body: bytes) -> AckRequest | None:
-        """Build the ACK for the 2xx of the party `call_end`, with the SDP `body`. Return None if no
-        ACK has to be sent, for example because the call is gone or the party is this server itself.
+    def build_ack(
+        self, call_party: CallPartyReference, cseq: int, body: bytes
+    ) -> AckRequest | None:
+        """Build the ACK for the 2xx of the party `call_party`, with the SDP `body`. Return None if
+        no ACK has to be sent, for example because the call is gone or the party is this server
+        itself.
         """
-        party, to_caller = self.find_party(call_end), call_end.is_caller
+        party, to_caller = self.find_party(call_party), call_party.is_caller
         if party is None:
             return None
         dialog, record, leg = party
-        store_sent_sdp(dialog, call_end, body)
-        if not to_caller and is_leg_answered_by_server(record, leg):
+        store_sent_sdp(dialog, call_party, body)
+        if not to_caller and is_leg_answered_locally(record, leg):
             self.uas_for_call_parking.on_server_generated_request(record, leg, "ACK", cseq, body)
             return None
-        body = self.rewrite_sdp_origin(call_end, body)
+        body = self.rewrite_sdp_origin(call_party, body)
         try:
-            dialog_routing = current_routing_to_party(self.worker, record, leg, to_caller)
+            dialog_routing = current_in_dialog_destination(self.worker, record, leg, to_caller)
         except BadMessage:
             return None
 
@@ -185,23 +189,23 @@ class BridgedCalls:
             ack_request = build_in_dialog_request(
                 record, leg, to_caller, method, cseq, dialog_routing, via, content
             )
-            return mask_tag_and_cseq_in_request(
+            return rewrite_tag_and_cseq_for_recipient(
                 self.worker.branch_and_route_signer, record, leg, to_caller, ack_request
             )
 
-        branch_seed = b"%b %b ACK %d" % (call_end.dialog_key, call_end.callee_tag, cseq)
-        ack_request = AckRequest(self.worker, "ACK", branch_seed, build, ignore_status)
+        branch_seed = b"%b %b ACK %d" % (call_party.dialog_key, call_party.callee_tag, cseq)
+        ack_request = AckRequest(self.worker, "ACK", branch_seed, build, noop_status_callback)
         ack_request.routing = dialog_routing
         ack_request.is_destination_allowed = partial(
-            may_originate_in_dialog_request, self.worker, record, leg, to_caller, "ACK"
+            may_send_generated_in_dialog_request, self.worker, record, leg, to_caller, "ACK"
         )
         return ack_request
 
-    def send_ack(self, call_end: CallPartyReference, cseq: int, body: bytes) -> AckRequest | None:
-        """Send an ACK for a 2xx to the caller or callee that `call_end` identifies. Return the ACK,
-        so that it can be sent again if the 2xx is retransmitted, or None if none was sent.
+    def send_ack(self, call_party: CallPartyReference, cseq: int, body: bytes) -> AckRequest | None:
+        """Send an ACK for a 2xx to the caller or callee that `call_party` identifies. Return the
+        ACK, so that it can be sent again if the 2xx is retransmitted, or None if none was sent.
         """
-        ack = self.build_ack(call_end, cseq, body)
+        ack = self.build_ack(call_party, cseq, body)
         if ack is not None:
             ack.send()
         return ack
@@ -232,9 +236,9 @@ class BridgedCalls:
             leg.end_reason = EndReason.DOWNSTREAM_BYE
             return True
 
-        if dialog.edit_record(end_leg):
+        if dialog.modify_record(end_leg):
             self.in_dialog_sender.send_in_dialog_request(
-                record, leg, False, "BYE", allocated_cseq[0], ignore_status, HeadersAndBody()
+                record, leg, False, "BYE", allocated_cseq[0], noop_status_callback, HeadersAndBody()
             )
         return ack
 
@@ -243,4 +247,4 @@ def current_callee_tag(dialog: Dialog) -> bytes:
     """Return the To tag of the callee leg that `dialog` refers to. A forked call can have several
     legs, and a `Dialog` object refers to one of them.
     """
-    return read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
+    return read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)

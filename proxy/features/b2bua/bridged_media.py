@@ -23,7 +23,7 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.record import read_leg_string
+from proxy.dialog.record import read_leg_field
 from proxy.features.b2bua.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import (
@@ -92,11 +92,13 @@ def _find_dialog_about_to_be_bridged(worker: WorkerContext, dialog: Dialog) -> D
     The result is None unless a transfer is currently exchanging SDP between the two calls.
     """
     bridged_calls = worker.features[CallTracker].bridged_calls
-    for item in (dialog, bridged_calls.find_bridged_dialog(dialog)):
+    for item in (dialog, bridged_calls.find_dialog_bridged_to(dialog)):
         transfer_state = None if item is None else read_transfer_state(item.encoded_record)
         if transfer_state is not None and transfer_state.step in _TRANSFER_STEPS_THAT_EXCHANGE_SDP:
             target_call: Dialog | None = bridged_calls.load_dialog(transfer_state.target_call_key)
-            return target_call and (bridged_calls.find_bridged_dialog(target_call) or target_call)
+            return target_call and (
+                bridged_calls.find_dialog_bridged_to(target_call) or target_call
+            )
     return None
 
 
@@ -211,7 +213,7 @@ def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
     media relay identifies the parties by these tags.
     """
     caller = dialog_caller_tag(dialog)
-    callee = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
+    callee = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
     tags = (caller, callee) if dialog.from_caller else (callee, caller)
     values = [b"<sip:side@invalid>;tag=" + tag for tag in tags]
     return with_header_values(message, dict(zip((FROM, TO), values, strict=True)))

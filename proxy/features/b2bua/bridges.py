@@ -25,10 +25,10 @@ from proxy.dialog.bridge import (
     Bridge,
     CallPartyReference,
     TransferState,
-    from_and_to_values,
+    build_from_and_to_headers,
     has_bridge_state,
     last_sent_cseq,
-    read_bridge,
+    read_bridge_state,
     read_parking_state,
     read_transfer_state,
 )
@@ -38,19 +38,22 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import INVITE_CSEQ_OFFSET
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.topology_hiding import (
-    hiding_state_after_transfer,
-    hiding_state_of_leg,
     read_hiding_state,
+    topology_hiding_state_after_transfer,
+    topology_hiding_state_of_leg,
 )
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.validation import remote_target_and_route_set
-from proxy.features.b2bua.attended_transfer import ReinviteForTransferTargetSdp
+from proxy.features.b2bua.attended_transfer import TransferTargetSdpFetcher
 from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
 from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, with_header_values
 from proxy.features.b2bua.local_leg import has_local_callee
 from proxy.features.b2bua.parking import retrieve_or_recall_if_due, start_parking_recall
 from proxy.features.b2bua.recall import may_recall_transferor
-from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, record_reinvite_2xx
+from proxy.features.b2bua.reinvite import (
+    SessionRefreshResponseHandler,
+    update_dialog_from_reinvite_2xx,
+)
 from proxy.features.b2bua.sdp_origin import SdpOriginRewriter, has_stored_sdp_origins
 from proxy.features.b2bua.transfer import Transfer
 from proxy.features.b2bua.transferor import bye_end_reason
@@ -67,7 +70,7 @@ from proxy.features.uac.dialog_requests import (
     InDialogSender,
     ResponseHandler,
     mark_byes_pending,
-    via_branch_seed,
+    via_branch_hash_input,
 )
 from proxy.shm.little_endian import get_u32
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REASON, TO
@@ -119,16 +122,16 @@ class BridgeManager(BridgedCalls):
 
     # -- requests from the parties ----------------------------------------------------------------
 
-    def on_in_dialog_request(self, forwarding: ForwardingState, dialog: Dialog) -> int:
+    def on_in_dialog_request(self, forwarding_state: ForwardingState, dialog: Dialog) -> int:
         """Handle an in-dialog request of a bridged call.
 
         Return `_VERDICT_FORWARD_IN_SAME_DIALOG` if the request needs no special routing,
         `_VERDICT_FORWARD_TO_OTHER_LEG` if it was rewritten for the other leg, or else the status
         code to reply with.
         """
-        bridge = read_bridge(dialog.encoded_record)
+        bridge = read_bridge_state(dialog.encoded_record)
         transfer_state = read_transfer_state(dialog.encoded_record)
-        method = forwarding.message.method
+        method = forwarding_state.message.method
         if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
             return self._on_request_from_removed_party(dialog, method)
         if (
@@ -136,13 +139,15 @@ class BridgeManager(BridgedCalls):
             and bridge.has_caller_left
             and bridge.callee_tag not in (b"", current_callee_tag(dialog))
         ):
-            return _on_unbridged_callee_request(dialog, forwarding.message)
+            return _on_unbridged_callee_request(dialog, forwarding_state.message)
         if method == "BYE":
-            return self._on_bye(forwarding.message, dialog, transfer_state)
-        local_dialog = self.dialog_answered_by_server(dialog)
+            return self._on_bye(forwarding_state.message, dialog, transfer_state)
+        local_dialog = self.find_locally_answered_dialog(dialog)
         if local_dialog is not None:
-            return self.uas_for_call_parking.on_in_dialog_request(forwarding, dialog, local_dialog)
-        partner = self.find_bridged_dialog(dialog)
+            return self.uas_for_call_parking.on_in_dialog_request(
+                forwarding_state, dialog, local_dialog
+            )
+        partner = self.find_dialog_bridged_to(dialog)
         if partner is None:
             is_renegotiating = transfer_state is not None and (
                 transfer_state.step in _SDP_RENEGOTIATION_STEPS
@@ -151,10 +156,10 @@ class BridgeManager(BridgedCalls):
             )
             transfers = list(self.transfers.values())
             if method in SESSION_UPDATE_METHODS and any(
-                transfer.let_target_reinvite_win_glare(dialog.key) for transfer in transfers
+                transfer.resolve_glare_in_favour_of_target(dialog.key) for transfer in transfers
             ):
-                match = self.dialog_tracker.match_dialog(forwarding.message)
-                return 481 if match is None else self.on_in_dialog_request(forwarding, match)
+                match = self.dialog_tracker.match_dialog(forwarding_state.message)
+                return 481 if match is None else self.on_in_dialog_request(forwarding_state, match)
             has_no_other_party = bridge is not None or (
                 transfer_state is not None and transfer_state.has_transferor_left > 0
             )
@@ -166,8 +171,8 @@ class BridgeManager(BridgedCalls):
             return _VERDICT_FORWARD_IN_SAME_DIALOG
         if not partner.is_live:
             return 481
-        dialog.on_in_dialog_request(forwarding.message)
-        self._rewrite_request_for_other_leg(forwarding, partner)
+        dialog.on_in_dialog_request(forwarding_state.message)
+        self._rewrite_request_for_other_leg(forwarding_state, partner)
         return _VERDICT_FORWARD_TO_OTHER_LEG
 
     def _on_request_from_removed_party(self, dialog: Dialog, method: str) -> int:
@@ -209,9 +214,7 @@ class BridgeManager(BridgedCalls):
                 self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
                 return 200
             if is_transferor:  # the transferor needs no final NOTIFY
-                self.get_or_create_transfer(dialog.key).set_fields_in_transfer_state(
-                    suppress_notify=1
-                )
+                self.get_or_create_transfer(dialog.key).set_stored_fields(suppress_notify=1)
             self.get_or_create_transfer(dialog.key).cancel()
         elif transfer_state is not None and _should_call_transferor_back_after_bye(
             dialog, transfer_state
@@ -220,9 +223,9 @@ class BridgeManager(BridgedCalls):
             return 200
         elif transfer_state is not None:
             self.get_or_create_transfer(dialog.key).end_music_on_hold()
-        is_bridged_or_parked = read_bridge(dialog.encoded_record) is not None or has_local_callee(
-            dialog
-        )
+        is_bridged_or_parked = read_bridge_state(
+            dialog.encoded_record
+        ) is not None or has_local_callee(dialog)
         if not is_bridged_or_parked and (
             transfer_state is None or not transfer_state.has_transferor_left
         ):
@@ -248,7 +251,7 @@ class BridgeManager(BridgedCalls):
         `reason` is the end reason to record, by default a party's hang-up. `headers` are extra
         header lines for the BYE.
         """
-        partner = self.find_bridged_dialog(dialog)
+        partner = self.find_dialog_bridged_to(dialog)
         if partner is None or not partner.is_live:
             return None
         end_reason, wall = reason or bye_end_reason(partner.from_caller), self.worker.wall
@@ -258,10 +261,10 @@ class BridgeManager(BridgedCalls):
                 record.variables.setdefault(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers)
             return mark_byes_pending(record, end_reason, wall)
 
-        partner.edit_record(mark_ended)
+        partner.modify_record(mark_ended)
         return partner
 
-    def dialog_answered_by_server(self, dialog: Dialog) -> Dialog | None:
+    def find_locally_answered_dialog(self, dialog: Dialog) -> Dialog | None:
         """Return the dialog in which the server itself has answered this call, as it does for
         parking.
 
@@ -269,58 +272,62 @@ class BridgeManager(BridgedCalls):
         """
         candidates = (
             item
-            for item in (dialog, self.find_bridged_dialog(dialog))
+            for item in (dialog, self.find_dialog_bridged_to(dialog))
             if item and has_local_callee(item)
         )
         return next(candidates, None)
 
-    def consume_ack_or_cancel(self, forwarding: ForwardingState, dialog: Dialog) -> bool:
+    def consume_ack_or_cancel(self, forwarding_state: ForwardingState, dialog: Dialog) -> bool:
         """Absorb an ACK or CANCEL if the server itself is the callee, as for a parked call.
 
         Return True in that case, and False if the request must be forwarded.
         """
-        local_dialog = self.dialog_answered_by_server(dialog)
-        if local_dialog is not None and forwarding.message.method == "ACK":
-            self.uas_for_call_parking.on_ack(forwarding.message, local_dialog)
+        local_dialog = self.find_locally_answered_dialog(dialog)
+        if local_dialog is not None and forwarding_state.message.method == "ACK":
+            self.uas_for_call_parking.on_ack(forwarding_state.message, local_dialog)
         return local_dialog is not None
 
-    def bridge_ack_or_cancel(self, forwarding: ForwardingState, dialog: Dialog) -> bool:
+    def bridge_ack_or_cancel(self, forwarding_state: ForwardingState, dialog: Dialog) -> bool:
         """Rewrite an ACK or CANCEL so that it is forwarded in the other dialog of a bridged call.
         Return False if it is not meant for that dialog.
         """
-        partner = self.find_bridged_dialog(dialog)
-        bridge = read_bridge(dialog.encoded_record)
+        partner = self.find_dialog_bridged_to(dialog)
+        bridge = read_bridge_state(dialog.encoded_record)
         if partner is None or bridge is None or bool(bridge.has_caller_left) == dialog.from_caller:
             return False
-        self._rewrite_request_for_other_leg(forwarding, partner)
+        self._rewrite_request_for_other_leg(forwarding_state, partner)
         return True
 
-    def _rewrite_request_for_other_leg(self, forwarding: ForwardingState, partner: Dialog) -> None:
+    def _rewrite_request_for_other_leg(
+        self, forwarding_state: ForwardingState, partner: Dialog
+    ) -> None:
         """Rewrite a request so that it is forwarded in the other leg's dialog."""
         record = partner.record()
         leg = record.find_callee(current_callee_tag(partner)) or Leg()
-        partner.on_in_dialog_request(forwarding.message)
-        sender, receiver = from_and_to_values(record, leg, not partner.from_caller)
-        forwarding.rewrite_dialog_header(FROM, sender)
-        forwarding.rewrite_dialog_header(TO, receiver)
-        if record.call_id != forwarding.message.call_id:
-            forwarding.rewrite_dialog_header(CALL_ID, record.call_id)
-        target, forwarding.remaining_routes = remote_target_and_route_set(partner)
-        forwarding.request_uri = target or forwarding.request_uri
-        forwarding.drops_last_route_value = True  # the existing Route headers are replaced
-        forwarding.loop_hash = -1
-        forwarding.flow_tokens = b""
+        partner.on_in_dialog_request(forwarding_state.message)
+        sender, receiver = build_from_and_to_headers(record, leg, not partner.from_caller)
+        forwarding_state.rewrite_dialog_header(FROM, sender)
+        forwarding_state.rewrite_dialog_header(TO, receiver)
+        if record.call_id != forwarding_state.message.call_id:
+            forwarding_state.rewrite_dialog_header(CALL_ID, record.call_id)
+        target, forwarding_state.remaining_routes = remote_target_and_route_set(partner)
+        forwarding_state.request_uri = target or forwarding_state.request_uri
+        forwarding_state.drops_last_route_value = True  # the existing Route headers are replaced
+        forwarding_state.loop_hash = -1
+        forwarding_state.flow_tokens = b""
         party = record.caller if not partner.from_caller else leg
-        forwarding.outgoing_listener = self.worker.server_identity.listener_by_socket.get(
+        forwarding_state.outgoing_listener = self.worker.server_identity.listener_by_socket.get(
             party.socket, -1
         )
-        forwarding.dialog = partner
+        forwarding_state.dialog = partner
         if (
-            forwarding.topology_hiding_state is None
-            and (hiding_state := hiding_state_of_leg(record, leg)) is not None
+            forwarding_state.topology_hiding_state is None
+            and (hiding_state := topology_hiding_state_of_leg(record, leg)) is not None
         ):
-            forwarding.topology_hiding_state = hiding_state_after_transfer(hiding_state)
-        translate_in_dialog_request_cseq(forwarding, partner)
+            forwarding_state.topology_hiding_state = topology_hiding_state_after_transfer(
+                hiding_state
+            )
+        translate_in_dialog_request_cseq(forwarding_state, partner)
 
     def rewrite_response_for_other_leg(self, response: Message) -> Message | None:
         """Rewrite a response from one bridged leg so that it matches the request on the other leg.
@@ -336,13 +343,16 @@ class BridgeManager(BridgedCalls):
             and dialog.from_caller
         ):
             return None  # a response to the initial INVITE
-        partner, bridge = self.find_bridged_dialog(dialog), read_bridge(dialog.encoded_record)
+        partner, bridge = (
+            self.find_dialog_bridged_to(dialog),
+            read_bridge_state(dialog.encoded_record),
+        )
         if partner is None or bridge is None or bool(bridge.has_caller_left) != dialog.from_caller:
             return None
         record = partner.record()
         from_caller = not partner.from_caller
         leg = record.find_callee(current_callee_tag(partner)) or Leg()
-        recipient, sender = from_and_to_values(record, leg, from_caller)
+        recipient, sender = build_from_and_to_headers(record, leg, from_caller)
         cseq = original_cseq(
             dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
         )
@@ -369,7 +379,7 @@ class BridgeManager(BridgedCalls):
         `may_be_transferred` is set.
 
         `dialog` is the dialog in which the request arrived, or the bridged dialog that
-        `find_bridged_dialog` returned for it.
+        `find_dialog_bridged_to` returned for it.
         """
         media: Any = self.worker.features.get(MediaAnchor)
         if not (
@@ -378,7 +388,10 @@ class BridgeManager(BridgedCalls):
             or has_stored_sdp_origins(dialog)
         ):
             return media
-        bridge, partner = read_bridge(dialog.encoded_record), self.find_bridged_dialog(dialog)
+        bridge, partner = (
+            read_bridge_state(dialog.encoded_record),
+            self.find_dialog_bridged_to(dialog),
+        )
         if bridge is None or partner is None:
             return SdpOriginRewriter(self.dialog_tracker, media, dialog, dialog)
         sender, receiver = dialog, partner
@@ -388,21 +401,21 @@ class BridgeManager(BridgedCalls):
         rewriter: Any = None if media is None else BridgedSdpRewriter(media, sender, receiver)
         return SdpOriginRewriter(self.dialog_tracker, rewriter, sender, receiver)
 
-    def on_target_refresh(self, dialog: Dialog, contact: bytes, real_address: bytes) -> None:
+    def on_target_refresh(self, dialog: Dialog, contact: bytes, nat_address: bytes) -> None:
         """Store the new Contact of a party that has sent a re-INVITE or UPDATE in a bridged call.
 
         `dialog` is the dialog in which the request was forwarded. The sender belongs to the dialog
-        bridged to it, so the values are stored there. `real_address` is the sender's public address
+        bridged to it, so the values are stored there. `nat_address` is the sender's public address
         if it is behind NAT.
         """
-        partner = self.find_bridged_dialog(dialog)
+        partner = self.find_dialog_bridged_to(dialog)
         if partner is not None:
             partner.from_caller = not partner.from_caller
-            partner.on_target_refresh(contact, real_address, b"", b"")
+            partner.on_target_refresh(contact, nat_address, b"", b"")
 
     def store_exchanged_sdp(self, dialog: Dialog, request: Message, response: Message) -> None:
         """Store the SDP that each party received in a bridged request and its 2xx."""
-        partner = self.find_bridged_dialog(dialog)
+        partner = self.find_dialog_bridged_to(dialog)
         if partner is not None:
             for call, is_caller, message in (
                 (dialog, not dialog.from_caller, request),
@@ -418,18 +431,18 @@ class BridgeManager(BridgedCalls):
         A transfer that was requested in the dialog `key` itself does not count.
         """
         dialog = self.load_dialog(key)
-        partner = None if dialog is None else self.find_bridged_dialog(dialog)
+        partner = None if dialog is None else self.find_dialog_bridged_to(dialog)
         transfer_state = None if partner is None else read_transfer_state(partner.encoded_record)
         return transfer_state is not None and transfer_state.step in _SDP_RENEGOTIATION_STEPS
 
     # -- server-initiated actions -----------------------------------------------------------------
 
-    def refresh_response_handler_for(self, call_end: CallPartyReference) -> ResponseHandler:
+    def make_session_refresh_callback(self, call_party: CallPartyReference) -> ResponseHandler:
         """Return the callback that handles the response to a keepalive or session refresh
-        (re-INVITE or UPDATE). `call_end` is the party, caller or callee, to which the server sends
-        that request.
+        (re-INVITE or UPDATE). `call_party` is the party, caller or callee, to which the server
+        sends that request.
         """
-        return SessionRefreshResponseHandler(self, call_end).on_response
+        return SessionRefreshResponseHandler(self, call_party).on_response
 
     def continue_transfer_or_parking(self, dialog: Dialog) -> None:
         """Carry out the next step of the transfer or parking that is stored in a dialog record.
@@ -455,11 +468,11 @@ class BridgeManager(BridgedCalls):
             if transfer is None:
                 transfer = Transfer(self, dialog.key)
                 transfer.add_to_running_transfers()
-            transfer.set_fields_in_transfer_state()
+            transfer.set_stored_fields()
             transfer.continue_attended_transfer()
             return
         if transfer is not None:
-            transfer.write_progress_heartbeat()
+            transfer.renew_worker_ownership()
             return
         if (
             has_to_call
@@ -467,7 +480,7 @@ class BridgeManager(BridgedCalls):
         ):
             if self.resume_transfer_callback is None:
                 return  # this worker is still starting; the timekeeper will retry
-            self.get_or_create_transfer(dialog.key).set_fields_in_transfer_state(
+            self.get_or_create_transfer(dialog.key).set_stored_fields(
                 internal_start_attempt_count=transfer_state.internal_start_attempt_count + 1
             )
             self.resume_transfer_callback(dialog, transfer_state)
@@ -487,7 +500,7 @@ class BridgeManager(BridgedCalls):
             )
         else:
             transfer.fail(
-                self.status_line_of_ended_call(transfer_state.target_call_key)
+                self.final_status_of_ended_call(transfer_state.target_call_key)
                 or b"500 Server Internal Error"
             )
 
@@ -502,13 +515,13 @@ class BridgeManager(BridgedCalls):
         if transfer_state.failure_reason:
             (
                 reinvite
-                or ReinviteForTransferTargetSdp(self.get_or_create_transfer(key), transfer_state)
-            ).close(transfer_state)
+                or TransferTargetSdpFetcher(self.get_or_create_transfer(key), transfer_state)
+            ).clean_up_after_failed_transfer(transfer_state)
         elif (
             reinvite is None
             or reinvite.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count
         ):
-            ReinviteForTransferTargetSdp(
+            TransferTargetSdpFetcher(
                 self.get_or_create_transfer(key), transfer_state
             ).send_reinvite()
 
@@ -524,7 +537,7 @@ class BridgeManager(BridgedCalls):
             or transfer_state.target_ack_cseq
         ):
             return False
-        return not self.status_line_of_ended_call(transfer_state.target_call_key)
+        return not self.final_status_of_ended_call(transfer_state.target_call_key)
 
     def on_worker_message(self, data: bytes) -> None:
         """Handle an internal message that another worker has sent about a bridged call.
@@ -536,7 +549,7 @@ class BridgeManager(BridgedCalls):
         if remainder.startswith(_STATUS_LINE_PREFIX):
             self.worker.transaction_layer.match_received_message(parse(remainder), self.worker.now)
         else:
-            self.in_dialog_sender.run_pending_dialog_actions(remainder)
+            self.in_dialog_sender.send_due_requests_for_dialog(remainder)
 
     def on_unmatched_response(self, response: Message) -> bool:
         """Handle a response without a transaction in a bridged call; return True if it was
@@ -550,7 +563,7 @@ class BridgeManager(BridgedCalls):
         if call_id != internal.call_id:
             internal = with_header_values(internal, {CALL_ID: call_id})
         dialog = self.dialog_tracker.match_dialog(internal)
-        bridge = None if dialog is None else read_bridge(dialog.encoded_record)
+        bridge = None if dialog is None else read_bridge_state(dialog.encoded_record)
         if (
             dialog is not None
             and bridge is not None
@@ -598,7 +611,7 @@ class BridgeManager(BridgedCalls):
         method = response.cseq_method
         if method not in SESSION_UPDATE_METHODS or not 200 <= response.status < 300 or is_first:
             return False
-        calls = [item for item in (dialog, self.find_bridged_dialog(dialog)) if item is not None]
+        calls = [item for item in (dialog, self.find_dialog_bridged_to(dialog)) if item is not None]
         transfer_states = [read_transfer_state(item.encoded_record) for item in calls]
         if method == "INVITE" and any(
             transfer_state is not None and transfer_state.step != STEP_CALLS_BRIDGED
@@ -609,12 +622,12 @@ class BridgeManager(BridgedCalls):
             dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller
         )
         leg = dialog.record().find_callee(end.callee_tag) or Leg()
-        last_seed = via_branch_seed(end, method, last_sent_cseq(leg, end.is_caller))
+        last_seed = via_branch_hash_input(end, method, last_sent_cseq(leg, end.is_caller))
         # otherwise it is late or forged
         if response.branch == self.worker.branch_and_route_signer.via_branch_for_own_request(
             last_seed
         ):
-            record_reinvite_2xx(self, end, response)
+            update_dialog_from_reinvite_2xx(self, end, response)
         return method == "UPDATE" or self.send_ack(end, cseq, b"") is not None
 
     def _is_orphaned_2xx(self, response: Message, dialog: Dialog, bridge: Bridge) -> bool:
@@ -634,8 +647,8 @@ class BridgeManager(BridgedCalls):
         is_waiting = dialog.state == DialogState.CONFIRMED_NA and since_ms > _CALL_ORPHANED_AFTER_MS
         return is_waiting and 200 <= response.status < 300
 
-    def is_transfer_active(self, key: bytes, transfer_call_key: bytes) -> bool:
-        """Return True if the dialog `key` takes part in a certain transfer that is still in
+    def is_transfer_active(self, dialog_key: bytes, transfer_call_key: bytes) -> bool:
+        """Return True if the dialog `dialog_key` takes part in a certain transfer that is still in
         progress.
 
         That transfer is the one requested in the dialog `transfer_call_key`. Three calls take part
@@ -653,7 +666,7 @@ class BridgeManager(BridgedCalls):
             STEP_TRANSFER_FAILED,
         ):
             return False
-        return key in (
+        return dialog_key in (
             transfer_call_key,
             transfer_state.target_call_key,
             transfer_state.moh_call_key,

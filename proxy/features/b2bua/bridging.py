@@ -10,11 +10,11 @@ from proxy.dialog.bridge import (
     Bridge,
     CallPartyReference,
     TransferState,
-    adjust_cseq_shift_for_new_peer,
+    adjust_cseq_offset_after_transfer,
     confirm_leg,
     last_received_cseq,
     last_sent_cseq,
-    mark_party_as_departed,
+    mark_party_as_having_left,
     store_transfer_state,
 )
 from proxy.dialog.deadlines import next_check_time
@@ -22,7 +22,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
 from proxy.features.b2bua.states import TransferEvent
-from proxy.features.b2bua.stored_transfer import TransferStateAccessor, apply_transfer_event
+from proxy.features.b2bua.stored_transfer import PersistentTransfer, apply_transfer_event
 from proxy.features.media.anchoring import is_media_anchored
 
 _LastCseqsOfBridgedCalls = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
@@ -42,7 +42,7 @@ class _CallToBridge(NamedTuple):
 
 
 def bridge_dialog_records(
-    transfer: TransferStateAccessor,
+    transfer: PersistentTransfer,
     dialog: Dialog,
     state: TransferState,
     transferee: CallPartyReference,
@@ -67,18 +67,18 @@ def bridge_dialog_records(
     flags = FLAG_USES_MEDIA_RELAY if is_anchored else 0
     target_leg = _CallToBridge(replaced_end, target_call.record().unique_dialog_id.encode(), flags)
     transferee_leg = _CallToBridge(
-        transferee.other_party_endpoint, transferee_call.record().unique_dialog_id.encode(), flags
+        transferee.opposite_party, transferee_call.record().unique_dialog_id.encode(), flags
     )
     link = partial(_store_bridge_partner, transfer)
-    target_call.edit_record(
-        partial(link, call_end=replaced_end, partner=transferee_leg, cseq_pairs=cseqs[::-1])
+    target_call.modify_record(
+        partial(link, call_party=replaced_end, partner=transferee_leg, cseq_pairs=cseqs[::-1])
     )
     if state.is_attended:
-        target_call.edit_record(partial(_finish_consultation_transfer, transfer_state=state))
+        target_call.modify_record(partial(_finish_consultation_transfer, transfer_state=state))
     if transferee.dialog_key != transfer.dialog_key:
-        other_end = transferee.other_party_endpoint
-        transferee_call.edit_record(
-            partial(link, call_end=other_end, partner=target_leg, cseq_pairs=cseqs)
+        other_end = transferee.opposite_party
+        transferee_call.modify_record(
+            partial(link, call_party=other_end, partner=target_leg, cseq_pairs=cseqs)
         )
 
     def mark_bridged(record: DialogRecord, state: TransferState) -> bool:
@@ -94,8 +94,8 @@ def bridge_dialog_records(
             link(record, transferor, target_leg, cseqs)
         else:
             partner_did = Bridge.decode(record.bridge_state).bridged_unique_dialog_id
-            mark_party_as_departed(
-                record, transferor.other_party_endpoint, partner_unique_did=partner_did
+            mark_party_as_having_left(
+                record, transferor.opposite_party, bridged_dialog_id=partner_did
             )
         return True
 
@@ -103,9 +103,9 @@ def bridge_dialog_records(
 
 
 def _store_bridge_partner(
-    transfer: TransferStateAccessor,
+    transfer: PersistentTransfer,
     record: DialogRecord,
-    call_end: CallPartyReference,
+    call_party: CallPartyReference,
     partner: _CallToBridge,
     cseq_pairs: _LastCseqsOfBridgedCalls,
 ) -> bool:
@@ -113,17 +113,19 @@ def _store_bridge_partner(
 
     Return False if the call's callee leg no longer exists.
 
-    `call_end` identifies the transferor, who leaves this call. `cseq_pairs` holds two pairs of
+    `call_party` identifies the transferor, who leaves this call. `cseq_pairs` holds two pairs of
     (last CSeq sent to a party, last CSeq received from it). The first pair is for the party that
     stays in this call, and the second for the party that stays in `partner`.
     """
-    leg = record.find_callee(call_end.callee_tag)
+    leg = record.find_callee(call_party.callee_tag)
     if leg is None:
         return False
-    adjust_cseq_shift_for_new_peer(leg, not call_end.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
-    mark_party_as_departed(record, call_end, partner.transferor_endpoint, partner.cdr_call_id)
+    adjust_cseq_offset_after_transfer(
+        leg, not call_party.is_caller, cseq_pairs[0][0], cseq_pairs[1][1]
+    )
+    mark_party_as_having_left(record, call_party, partner.transferor_endpoint, partner.cdr_call_id)
     record.flags |= partner.flags_to_copy_to_other_call
-    if call_end.is_caller:
+    if call_party.is_caller:
         confirm_leg(leg, record)
     record.next_check_at = next_check_time(
         record, transfer.worker.wall, transfer.in_dialog_sender.timer_settings

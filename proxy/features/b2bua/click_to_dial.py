@@ -14,24 +14,24 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import make_request_billed_to_user
+from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.core.user import User
 from proxy.dialog.bridge import (
     CallPartyReference,
     TransferState,
     confirm_leg,
     last_sent_cseq,
-    mark_party_as_departed,
+    mark_party_as_having_left,
     read_transfer_state,
     store_transfer_state,
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.transitions import storable_sdp
+from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.features.b2bua.attended_transfer import inactive_sdp
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg, with_header_values
 from proxy.features.b2bua.bridges import BridgeManager
-from proxy.features.b2bua.messages import dummy_request_for_media_relay
+from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
 from proxy.features.b2bua.transfer import WATCHDOG_TIMER_ID, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -67,16 +67,13 @@ class _ClickToCall(Transfer):
         elif response.status >= 200:
             self.on_2xx(response)
 
-    def write_worker_heartbeat_to_dialog(self) -> None:
+    def renew_dialog_ownership(self) -> None:
         """Update the dialog record to show that this worker is still handling the call.
 
         This repeats every second while the first party rings. If it stops, another worker resends
         the INVITE.
         """
-        if (
-            self.bridged_calls.transfers.get(self.dialog_key) is self
-            and self.set_fields_in_transfer_state()
-        ):
+        if self.bridged_calls.transfers.get(self.dialog_key) is self and self.set_stored_fields():
             self.worker.transaction_layer.timers.start(
                 self.worker.now, _WORKER_HEARTBEAT_INTERVAL_S, self, _HEARTBEAT_TIMER_ID
             )
@@ -86,8 +83,8 @@ class _ClickToCall(Transfer):
         call, and all others are passed to `Transfer`.
         """
         if timer == _HEARTBEAT_TIMER_ID:
-            self.write_progress_heartbeat()
-            self.write_worker_heartbeat_to_dialog()
+            self.renew_worker_ownership()
+            self.renew_dialog_ownership()
         else:
             super().on_timer(timer, now)
 
@@ -114,12 +111,12 @@ class _ClickToCall(Transfer):
             self.ack_request = self.bridged_calls.ack_and_bye(self.dialog_key, tag)
             self.close()
             return
-        cseq, offer = last_sent_cseq(leg, False), storable_sdp(response)
+        cseq, offer = last_sent_cseq(leg, False), extract_sdp_to_store(response)
         transfer_state = read_transfer_state(dialog.encoded_record)
         if transfer_state is not None and transfer_state.needs_transferee_offer and offer:
             self._call_second_party(cseq, b"", offer)
             return
-        ack = dummy_request_for_media_relay(
+        ack = wrap_sdp_in_synthetic_request(
             record, leg, False, "ACK", cseq, inactive_sdp(extract_sdp(response))
         )
         rewrite_sdp_for_leg(
@@ -151,17 +148,17 @@ class _ClickToCall(Transfer):
             transfer_state.interim_ack_cseq = cseq
             leg.sdp = offer
             confirm_leg(leg, record)
-            mark_party_as_departed(record, CallPartyReference(record.key, b"", tag, True))
+            mark_party_as_having_left(record, CallPartyReference(record.key, b"", tag, True))
             store_transfer_state(record, transfer_state)
             record.next_check_at = self.worker.wall
             return True
 
-        if dialog.edit_record(begin_transfer):
+        if dialog.modify_record(begin_transfer):
             if sdp_answer:
                 end = CallPartyReference(self.dialog_key, b"", tag, False)
                 self.ack_request = self.bridged_calls.build_ack(end, cseq, sdp_answer)
             self.remove_from_running_transfers()
-            self.bridged_calls.in_dialog_sender.run_pending_dialog_actions(self.dialog_key)
+            self.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(self.dialog_key)
             self.transfer_to_second_party = self.bridged_calls.transfers.get(self.dialog_key)
 
 
@@ -179,12 +176,12 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     user, address = _local_user_in_ruri_or_from(worker, message), parse_address(b"127.0.0.1", 0)
     click_to_call = _ClickToCall(bridged_calls, dialog.key)
     click_to_call.add_to_running_transfers()
-    call = make_request_billed_to_user(worker, invite, address, 0, user)
-    AcceptedTransfer(
-        click_to_call, transfer_state, invite, user, address
-    ).prepare_invite_for_routing(call)
+    call = create_invite_on_behalf_of_user(worker, invite, address, 0, user)
+    AcceptedTransfer(click_to_call, transfer_state, invite, user, address).prepare_invite_to_target(
+        call
+    )
     call.run(core.policy)
-    click_to_call.write_worker_heartbeat_to_dialog()
+    click_to_call.renew_dialog_ownership()
 
 
 def _local_user_in_ruri_or_from(worker: WorkerContext, invite: Message) -> User | None:

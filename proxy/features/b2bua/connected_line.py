@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ANONYMOUS_FROM
-from proxy.dialog.bridge import CallPartyReference, is_party_present
-from proxy.dialog.bridged import bridged_dialog
+from proxy.dialog.bridge import CallPartyReference, is_party_still_in_call
+from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.record import read_leg_string
+from proxy.dialog.record import read_leg_field
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.refer import transferee_name_addr
 from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
@@ -34,10 +34,10 @@ def connected_line_header(
     display name.
     """
     dialog: Dialog | None = tracker.get_dialog(party.dialog_key)
-    if dialog is not None and not is_party_present(dialog.record(), party.is_caller):
-        dialog = bridged_dialog(tracker, dialog)
+    if dialog is not None and not is_party_still_in_call(dialog.record(), party.is_caller):
+        dialog = find_other_dialog_of_bridge(tracker, dialog)
         if dialog is not None:
-            tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
+            tag = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
             party = CallPartyReference(dialog.key, dialog.did, tag, not dialog.from_caller)
     if dialog is None:
         return b""
@@ -55,7 +55,7 @@ def connected_line_header(
     return b"P-Asserted-Identity: %b\r\n" % name_addr
 
 
-def gets_connected_line_updates(
+def should_send_connected_line_updates(
     worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool
 ) -> bool:
     """Return True if a party is a registered phone, and so gets connected line updates."""

@@ -33,8 +33,8 @@ from proxy.dialog.states import EndReason
 from proxy.features.b2bua.attended_transfer import SDP_DIRECTION_PATTERN, inactive_sdp
 from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.offer_answer import is_sdp_compatible, reusable_sdp_offer
-from proxy.features.b2bua.refer import find_leg_of_call_endpoint
-from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, ignore_sdp
+from proxy.features.b2bua.refer import find_leg_of_party
+from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, noop_sdp_callback
 from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
 from proxy.features.media.music_on_hold import start_music
 from proxy.sip.message import Message
@@ -77,14 +77,14 @@ class MusicOnHold(TimerOwner):
         # asks the transferor for an offer after a failure
         self.transferor_reinvite: Reinvite | None = None
 
-    def defer_if_reinvite_pending(self, step: Callable[[], None]) -> bool:
+    def defer_if_reinvite_pending(self, callback: Callable[[], None]) -> bool:
         """Postpone a transfer step while a re-INVITE to the transferee is pending.
 
-        Return True if the callback `step` was queued to run after that re-INVITE, and False if the
-        step can be taken now.
+        Return True if the callback `callback` was queued to run after that re-INVITE, and False if
+        the step can be taken now.
         """
         if self.is_reinvite_pending:
-            self.callbacks_after_reinvite.append(step)
+            self.callbacks_after_reinvite.append(callback)
         return self.is_reinvite_pending
 
     def detach_from_media_server(self) -> None:
@@ -172,7 +172,7 @@ class MusicOnHold(TimerOwner):
                 cseq[0] = last_sent_cseq(leg, False)
             return leg is not None
 
-        if dialog.edit_record(confirm_server_leg):
+        if dialog.modify_record(confirm_server_leg):
             end = CallPartyReference(
                 self.media_server_dialog_key, b"", self.media_server_tag, False
             )
@@ -192,11 +192,11 @@ class MusicOnHold(TimerOwner):
         _, transfer_state = self.transfer.load_dialog_and_state()
         if transfer_state is None or transfer_state.step != STEP_CALLING_TARGET:
             return
-        self.transfer.set_fields_in_transfer_state(
+        self.transfer.set_stored_fields(
             moh_uri=b"", moh_reinvite_cseq=transfer_state.interim_ack_cseq
         )
         if transfer_state.has_transferor_left and not transfer_state.interim_answer_sdp:
-            self.transfer.start_or_stop_media_relay_music(self.transferee, start_music)
+            self.transfer.control_music_on_hold(self.transferee, start_music)
 
     # -- transferee and transferor ----------------------------------------------------------------
 
@@ -210,7 +210,7 @@ class MusicOnHold(TimerOwner):
             is_new = offer != b"" and not is_sdp_compatible(
                 transfer_state.sdp_offered_to_target, offer, offer
             )
-            self.transfer.set_fields_in_transfer_state(
+            self.transfer.set_stored_fields(
                 needs_transferee_offer=int(is_new),
                 interim_ack_cseq=transfer_state.interim_ack_cseq if offer else 0,
             )
@@ -231,7 +231,7 @@ class MusicOnHold(TimerOwner):
 
         def store_offer(raw_sdp: bytes, answer: bytes) -> None:
             if raw_sdp:
-                self.transfer.set_fields_in_transfer_state(moh_offer_sdp=offer)
+                self.transfer.set_stored_fields(moh_offer_sdp=offer)
             on_sdp(raw_sdp, answer)
 
         self._reinvite_transferee("moh_reinvite_cseq", offer, store_offer)
@@ -246,7 +246,7 @@ class MusicOnHold(TimerOwner):
                 self.transferee,
                 transfer_state,
                 sdp,
-                self._pause_transfer_during_reinvite(ignore_sdp),
+                self._pause_transfer_during_reinvite(noop_sdp_callback),
             ).send_reinvite()
 
     def _reinvite_transferee(self, cseq_field: str, offer: bytes, on_sdp: SdpCallback) -> None:
@@ -292,13 +292,17 @@ class MusicOnHold(TimerOwner):
         if (
             transfer_state is not None
             and transfer_state.step == STEP_CALLING_TARGET
-            and transfer_state.has_both_parties
+            and transfer_state.has_transferor_and_transferee
         ):
-            call_end = transfer_state.transferor_endpoint(self.transfer.dialog_key)
+            call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
             hold_sdp = inactive_sdp(self.transferee_sdp)
             self.transfer.is_hold_reinvite_pending = True
             Reinvite(
-                self.transfer, call_end, "transferor_hold_cseq", hold_sdp, self._on_transferor_held
+                self.transfer,
+                call_party,
+                "transferor_hold_cseq",
+                hold_sdp,
+                self._on_transferor_held,
             ).send_reinvite()
 
     def _on_transferor_held(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
@@ -309,9 +313,9 @@ class MusicOnHold(TimerOwner):
         """Reconnect transferee and transferor after the transfer has failed."""
         if transfer_state.transferor_offer_cseq and self._offer_sdp_to_transferor():
             return
-        call_end = transfer_state.transferor_endpoint(self.transfer.dialog_key)
+        call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
         self.transferor_reinvite = Reinvite(
-            self.transfer, call_end, "transferor_reinvite_cseq", b"", self._on_transferor_offer
+            self.transfer, call_party, "transferor_reinvite_cseq", b"", self._on_transferor_offer
         )
         self.transferor_reinvite.send_reinvite()
 
@@ -344,7 +348,7 @@ class MusicOnHold(TimerOwner):
         if transfer_state is None or party is None:
             return False
         offer = reusable_sdp_offer(party.dialog, self.transferee)
-        party_leg = find_leg_of_call_endpoint(party.record, self.transferee)
+        party_leg = find_leg_of_party(party.record, self.transferee)
         if (
             offer
             and party_leg is not None
@@ -354,10 +358,14 @@ class MusicOnHold(TimerOwner):
             offer = SDP_DIRECTION_PATTERN.sub(b"", party_leg.sdp)
         if not offer:
             return False
-        call_end = transfer_state.transferor_endpoint(self.transfer.dialog_key)
+        call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
         self.transferor_reinvite = None
         Reinvite(
-            self.transfer, call_end, "transferor_offer_cseq", offer, self._on_transferor_sdp_answer
+            self.transfer,
+            call_party,
+            "transferor_offer_cseq",
+            offer,
+            self._on_transferor_sdp_answer,
         ).send_reinvite()
         return True
 

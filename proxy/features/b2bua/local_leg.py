@@ -17,23 +17,26 @@ from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import (
     CallPartyReference,
     ParkingState,
-    is_party_present,
+    is_party_still_in_call,
     read_parking_state,
-    update_has_bridge_state_flag,
+    recompute_bridge_flag,
 )
 from proxy.dialog.deadlines import TRANSFER_RECHECK_INTERVAL_S, is_parked_call_unacked
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
-from proxy.dialog.record import read_leg_string
-from proxy.features.b2bua.messages import dummy_request_for_media_relay
-from proxy.features.b2bua.sdp_origin import with_next_sdp_version
+from proxy.dialog.record import read_leg_field
+from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
+from proxy.features.b2bua.sdp_origin import update_sdp_origin_version
 from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag, is_media_anchored
 from proxy.features.media.music_on_hold import start_music, stop_music
 from proxy.features.media.session import MediaSession
 from proxy.features.media.stateless_sdp import get_sdp_rewriter
-from proxy.features.topology_hiding.responses import hide_response, unhide_response
+from proxy.features.topology_hiding.responses import (
+    hide_topology_in_response,
+    restore_topology_in_response,
+)
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import Address
@@ -54,14 +57,14 @@ SendResponseCallback = Callable[[Message], None]
 ResponseHandler = Callable[[Message], bool]
 
 
-class ParkingUas:
+class CallParkingUas:
     """The built-in UAS with which a worker itself answers calls to park or to retrieve a call."""
 
     def __init__(self, bridged_calls: BridgedCalls) -> None:
         self.bridged_calls = bridged_calls
         self.worker = bridged_calls.worker
         # 2xx responses that await an ACK
-        self.unacked_2xx_responses: dict[bytes, Retransmitted2xx] = {}
+        self.unacked_2xx_responses: dict[bytes, Invite2xxRetransmitter] = {}
 
     # -- requests from callers --------------------------------------------------------------------
 
@@ -75,7 +78,7 @@ class ParkingUas:
         parking_state.local_to_tag = self.worker.branch_and_route_signer.via_branch_for_own_request(
             b"waits " + dialog.key
         )[len(VIA_BRANCH_MAGIC_COOKIE) :]
-        dialog.edit_record(partial(store_parking_state, parking_state=parking_state))
+        dialog.modify_record(partial(store_parking_state, parking_state=parking_state))
         if (
             media is not None
             and media.music_on_hold_path
@@ -94,14 +97,14 @@ class ParkingUas:
             forwarding.dialog = None
 
     def on_in_dialog_request(
-        self, forwarding: ForwardingState, dialog: Dialog, local_dialog: Dialog
+        self, forwarding_state: ForwardingState, dialog: Dialog, local_dialog: Dialog
     ) -> int:
         """Handle an in-dialog request to the built-in UAS and return the response status.
 
         `local_dialog` is the dialog in which this server is the callee. `dialog`, in which the
         request arrived, is either that dialog or one bridged to it.
         """
-        message = forwarding.message
+        message = forwarding_state.message
         if message.method in _METHODS_REJECTED_BY_LOCAL_UAS:
             return 405
         if message.method not in ("INVITE", "UPDATE"):
@@ -151,14 +154,14 @@ class ParkingUas:
                 forwarded, extract_sdp(rewritten), local_dialog, forwarding.listener
             )
             _pass_through_media_relay(
-                media, dialog, unhide_response(self.worker, response), send_response
+                media, dialog, restore_topology_in_response(self.worker, response), send_response
             )
 
         def send_response(response: Message) -> None:
             is_caller = response.from_tag == dialog_caller_tag(dialog)
             tag = response.to_tag if is_caller else response.from_tag
             party = CallPartyReference(dialog.key, dialog.did, tag, is_caller)
-            respond(with_next_sdp_version(self.bridged_calls.dialog_tracker, party, response))
+            respond(update_sdp_origin_version(self.bridged_calls.dialog_tracker, party, response))
             if (call := self.bridged_calls.load_dialog(dialog.key)) is not None:
                 store_sent_sdp(call, party, extract_sdp(response))
 
@@ -196,11 +199,13 @@ class ParkingUas:
         server, layer = request.server_transaction, self.worker.transaction_layer
         if server is None:
             return
-        datagram = hide_response(self.worker, ok_response, build_forwarded_response(ok_response))
+        datagram = hide_topology_in_response(
+            self.worker, ok_response, build_forwarded_response(ok_response)
+        )
         server.send_response(200, datagram, self.worker.now)
         if ok_response.cseq_method == "INVITE" and server.listener != LISTENER_ID_FOR_OWN_REQUESTS:
             invite_key = _invite_key(request.message)
-            retransmitter = self.unacked_2xx_responses[invite_key] = Retransmitted2xx(
+            retransmitter = self.unacked_2xx_responses[invite_key] = Invite2xxRetransmitter(
                 self.unacked_2xx_responses, invite_key, datagram, server
             )
             layer.timers.start(self.worker.now, layer.t1, retransmitter, 0)
@@ -211,7 +216,7 @@ class ParkingUas:
         """
         self.unacked_2xx_responses.pop(_invite_key(ack), None)
         dialog.on_ack(True)
-        self.start_music_or_unpark(dialog)
+        self.continue_after_local_answer(dialog)
 
     def has_missed_ack(self, dialog: Dialog, parking_state: ParkingState) -> bool:
         """Return True if the ACK for this server's 2xx was lost in a worker crash, and no worker is
@@ -250,33 +255,33 @@ class ParkingUas:
         if dialog is None or parking_state is None:
             return
         if method == "ACK":
-            self.start_music_or_unpark(dialog)
+            self.continue_after_local_answer(dialog)
         elif method == "INVITE" and on_response is not None:
-            message = dummy_request_for_media_relay(record, leg, False, method, cseq, body)
+            message = wrap_sdp_in_synthetic_request(record, leg, False, method, cseq, body)
             on_response(self._build_200(message, body, dialog, 0))
         elif method == "BYE" and dialog.is_live:
             if MediaAnchor in self.worker.features:
                 stop_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
-            free_parking_slot(dialog)
+            release_parking_slot(dialog)
 
-    def start_music_or_unpark(self, dialog: Dialog) -> None:
+    def continue_after_local_answer(self, dialog: Dialog) -> None:
         """Start music on hold for a parked caller, or continue the retrieval of a parked call.
 
         This runs after the server itself has answered the call as the UAS.
         """
         parking_state = read_parking_state(dialog.encoded_record)
         if parking_state is not None and parking_state.retrieved_call_key:
-            self.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+            self.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
         elif MediaAnchor in self.worker.features:
             start_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
 
 
-class Retransmitted2xx(TimerOwner):
+class Invite2xxRetransmitter(TimerOwner):
     """Retransmission of a 2xx until its ACK arrives (RFC 3261 §13.3.1.4)."""
 
     def __init__(
         self,
-        registry: dict[bytes, Retransmitted2xx],
+        registry: dict[bytes, Invite2xxRetransmitter],
         invite_key: bytes,
         datagram: bytes,
         server_transaction: Transaction,
@@ -327,13 +332,13 @@ def _invite_key(message: Message) -> bytes:
 def store_parking_state(record: DialogRecord, parking_state: ParkingState | None) -> bool:
     """Store the parking state in a dialog record; None clears it."""
     record.parking_state = b"" if parking_state is None else parking_state.encode()
-    update_has_bridge_state_flag(record)
+    recompute_bridge_flag(record)
     return True
 
 
-def free_parking_slot(dialog: Dialog) -> None:
+def release_parking_slot(dialog: Dialog) -> None:
     """Mark a call as no longer parked, so that its parking slot can be used again."""
-    dialog.edit_record(partial(store_parking_state, parking_state=None))
+    dialog.modify_record(partial(store_parking_state, parking_state=None))
     for name, value in dialog.profiles():
         if name == PARKED_CALLS_PROFILE:
             dialog.leave_profile(name, value)
@@ -348,8 +353,8 @@ def has_local_callee(dialog: Dialog) -> bool:
     parking_state = read_parking_state(dialog.encoded_record) if dialog.from_caller else None
     if (
         parking_state is None
-        or read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
+        or read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
         != parking_state.local_to_tag
     ):
         return False
-    return is_party_present(dialog.record(), False)
+    return is_party_still_in_call(dialog.record(), False)

@@ -18,7 +18,7 @@ _TRANSACTION_EVENT_ACK_RECEIVED = int(TransactionEvent.ACK_RECEIVED)
 LoopbackHandler = Callable[[Message], None]
 
 
-class SipRequestLoopback(TimerOwner):
+class InternalRequestInjector(TimerOwner):
     """The channel through which a worker sends SIP requests to itself, so that the policy routes
     them.
 
@@ -50,13 +50,13 @@ class SipRequestLoopback(TimerOwner):
                 handler(message)
 
     def inject_request(
-        self, request: ServerRequest, receiver: Address, handler: LoopbackHandler
+        self, request: ServerRequest, receiver: Address, on_response: LoopbackHandler
     ) -> None:
         """Create a server transaction for a request that this server has generated, so that the
         policy can route it like a received one.
 
-        Responses to the request are not sent, but passed to the callback `handler`. The transaction
-        treats `receiver` as the address of the request's sender.
+        Responses to the request are not sent, but passed to the callback `on_response`. The
+        transaction treats `receiver` as the address of the request's sender.
         """
         message, forwarding = request.message, request.forwarding
         forwarding.top_via = message.value(message.first_header_index(VIA))
@@ -64,7 +64,7 @@ class SipRequestLoopback(TimerOwner):
         request.server_transaction = self.worker.transaction_layer.create_server_transaction(
             message, receiver, LISTENER_ID_FOR_OWN_REQUESTS, request
         )
-        self.handlers_by_via_branch[message.branch] = handler
+        self.handlers_by_via_branch[message.branch] = on_response
 
     def ack_non_2xx_response(self, request: ServerRequest) -> None:
         """Acknowledge a non-2xx final response to an INVITE that this worker has sent to itself.

@@ -9,10 +9,10 @@ from typing import Final
 from proxy.core.client_request import UacRequest
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.local_requests import (
-    DialogRouting,
     HeadersAndBody,
+    InDialogDestination,
     build_in_dialog_request,
-    routing_to_party,
+    in_dialog_destination_of,
 )
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
@@ -21,7 +21,7 @@ GLARE_BACKOFF_S: Final = 2.1  # delay before retrying a re-INVITE after glare (Â
 _DUMMY_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
 
 
-def dummy_request_for_media_relay(
+def wrap_sdp_in_synthetic_request(
     record: DialogRecord, leg: Leg, to_caller: bool, method: str, cseq: int, body: bytes
 ) -> Message:
     """Build an in-dialog request that is only passed to the media relay, never sent."""
@@ -29,7 +29,14 @@ def dummy_request_for_media_relay(
     content = HeadersAndBody(b"", body)
     return parse(
         build_in_dialog_request(
-            record, leg, to_caller, method, cseq, routing_to_party(party), _DUMMY_VIA, content
+            record,
+            leg,
+            to_caller,
+            method,
+            cseq,
+            in_dialog_destination_of(party),
+            _DUMMY_VIA,
+            content,
         )
     )
 
@@ -37,7 +44,7 @@ def dummy_request_for_media_relay(
 class AckRequest(UacRequest):
     """The ACK for a 2xx, which is resent for each retransmission of the 2xx."""
 
-    routing: DialogRouting
+    routing: InDialogDestination
 
     def send(self) -> None:
         """Send or resend the ACK."""

@@ -26,8 +26,8 @@ from proxy.features.b2bua.attended_transfer import (
 )
 from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import connected_line_header
-from proxy.features.b2bua.messages import dummy_request_for_media_relay
-from proxy.features.b2bua.refer import find_leg_of_call_endpoint
+from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
+from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.b2bua.states import TransferEvent
 from proxy.features.media.anchoring import dialog_caller_tag, load_media_session
@@ -49,14 +49,14 @@ STATUS_REQUEST_PENDING: Final = 491
 _MAX_SDP_RENEGOTIATIONS: Final = 4
 
 
-def reusable_sdp_offer(dialog: Dialog, call_end: CallPartyReference) -> bytes:
+def reusable_sdp_offer(dialog: Dialog, call_party: CallPartyReference) -> bytes:
     """Return a party's latest SDP as an offer for another call; empty if it is not reusable."""
     record = dialog.record()
     if has_media_relay(dialog):
-        tag = dialog_caller_tag(dialog) if call_end.is_caller else call_end.callee_tag
+        tag = dialog_caller_tag(dialog) if call_party.is_caller else call_party.callee_tag
         text = load_media_session(dialog).sdp_by_tag.get(tag, PartySdp()).rewritten_sdp
     else:
-        party_leg = find_leg_of_call_endpoint(record, call_end)
+        party_leg = find_leg_of_party(record, call_party)
         text = b"" if party_leg is None else party_leg.sdp
     addresses = parse_sdp(text).addresses
     if (
@@ -133,7 +133,7 @@ def has_transferee_accepted_target_sdp(transfer_state: TransferState) -> bool:
     )
 
 
-class TransfereeOfferReinvite(Reinvite):
+class OfferlessReinviteToTransferee(Reinvite):
     """A re-INVITE without SDP, which makes the transferee send an SDP offer in its 2xx.
 
     The ACK must carry the SDP answer, so it is delayed until the transfer target or the
@@ -150,7 +150,7 @@ class TransfereeOfferReinvite(Reinvite):
         super().__init__(transfer, transferee, "interim_ack_cseq", b"", on_sdp)
         self.has_sdp_answer = False
 
-    def send_answer(self, sdp: bytes, on_done: Callable[[], None]) -> bool:
+    def send_ack_with_sdp_answer(self, sdp: bytes, on_done: Callable[[], None]) -> bool:
         """Send the ACK that answers the transferee's SDP offer with `sdp`, and then call `on_done`.
 
         If `sdp` is empty, the answer puts the transferee on hold. Return False if no offer is
@@ -168,7 +168,7 @@ class TransfereeOfferReinvite(Reinvite):
             on_done()
 
         party_sdp = self.received_sdp or (record.caller if self.recipient.is_caller else leg).sdp
-        ack = dummy_request_for_media_relay(
+        ack = wrap_sdp_in_synthetic_request(
             record, leg, self.recipient.is_caller, "ACK", self.cseq, sdp or inactive_sdp(party_sdp)
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, ack, send)
@@ -176,7 +176,7 @@ class TransfereeOfferReinvite(Reinvite):
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Store the SDP answer in the transfer state, then send it to the transferee in the ACK."""
-        if self.transfer.set_fields_in_transfer_state(
+        if self.transfer.set_stored_fields(
             interim_answer_sdp=sdp_answer, moh_reinvite_cseq=self.cseq
         ):
             super().send_ack(sdp_answer)
@@ -197,15 +197,15 @@ def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> Non
         transfer.abort_after_target_answered(b"488 Not Acceptable Here")
     elif offer and not is_hold_offer(offer):
         transfer.pass_sdp_to_target(request.final_response)
-    elif not offer or not request.send_answer(b"", partial(_offer_sdp_to_transferee, transfer)):
+    elif not offer or not request.send_ack_with_sdp_answer(
+        b"", partial(_offer_sdp_to_transferee, transfer)
+    ):
         _offer_sdp_to_transferee(transfer, interim_ack_cseq=0)
 
 
 def _offer_sdp_to_transferee(transfer: Transfer, **values: int) -> None:
     """Re-INVITE the transferee with the target's SDP, instead of asking for an offer."""
-    transfer.set_fields_in_transfer_state(
-        needs_transferee_offer=0, transferee_reinvite_cseq=0, **values
-    )
+    transfer.set_stored_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0, **values)
     transfer.retry_transferee_reinvite()
 
 
@@ -250,7 +250,7 @@ def _on_transferee_hung_up(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes
     transfer.abort_after_target_answered(b"481 Call/Transaction Does Not Exist")
 
 
-class TargetReinvite(Reinvite):
+class ReinviteToTransferTarget(Reinvite):
     """The re-INVITE that sends the transfer target the transferee's changed SDP.
 
     It is needed if the transferee's answer differs from the SDP that the target was first offered.
@@ -291,9 +291,7 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
         transfer_state is not None
         and transfer_state.sdp_renegotiation_count >= _MAX_SDP_RENEGOTIATIONS
     ):
-        transfer.set_fields_in_transfer_state(
-            moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
-        )
+        transfer.set_stored_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
         transfer.abort_after_target_answered(b"488 Not Acceptable Here")
     elif transfer_state is not None and transfer_state.is_attended:
         transfer.advance_state_machine(
@@ -314,7 +312,7 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
             target_reinvite_cseq=0,
             sdp_renegotiation_count=transfer_state.sdp_renegotiation_count + 1,
         )
-        TargetReinvite(transfer, transfer_state).send_reinvite()
+        ReinviteToTransferTarget(transfer, transfer_state).send_reinvite()
 
 
 def _on_target_sdp_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:

@@ -1,6 +1,6 @@
 """Call parking and retrieval: the implementation of `request.park()` and `request.unpark()`.
 
-The parked party has called the server or was transferred to it (`ParkingUas`). The retrieving
+The parked party has called the server or was transferred to it (`CallParkingUas`). The retrieving
 party calls the server too. The two calls are then bridged as in an attended transfer with the
 server as transferor.
 
@@ -20,8 +20,8 @@ from proxy.dialog.bridge import (
     CallPartyReference,
     ParkingState,
     TransferState,
-    is_party_present,
-    read_bridge,
+    is_party_still_in_call,
+    read_bridge_state,
     read_parking_state,
     read_transfer_state,
     store_transfer_state,
@@ -34,7 +34,7 @@ from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.transitions import storable_sdp
+from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.local_leg import store_parking_state
@@ -81,7 +81,7 @@ def park(
     recall_at = request.worker.wall + seconds
     parking_state = ParkingState(b"", aor, seconds, recall_at, recall_uri)
     if music:
-        dialog.edit_record(partial(store_parking_state, parking_state=parking_state))
+        dialog.modify_record(partial(store_parking_state, parking_state=parking_state))
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
@@ -91,7 +91,7 @@ def park(
     return True
 
 
-def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
+def transfer_caller_when_callee_hangs_up(request: ProxyRequest, uri: bytes) -> None:
     """Store in a call's dialog record that the caller is to be transferred to `uri` when the callee
     hangs up.
 
@@ -107,7 +107,7 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
             expires_at=request.worker.wall + _INFINITE_RECALL_TIMEOUT_S,
             recall_uri=uri,
         )
-        dialog.edit_record(partial(store_parking_state, parking_state=parking_state))
+        dialog.modify_record(partial(store_parking_state, parking_state=parking_state))
 
 
 async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_anyone: bool) -> bool:
@@ -127,7 +127,7 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if dialog is None:
         return True
     parking_state = ParkingState(expires_at=request.worker.wall, retrieved_call_key=parked_call.key)
-    offer, parked_sdp = storable_sdp(message), _parked_party_sdp(parked_call)
+    offer, parked_sdp = extract_sdp_to_store(message), _parked_party_sdp(parked_call)
     if not is_media_anchored(dialog) and is_valid_sdp_answer(parked_sdp, offer):
         parking_state.offer_sdp, parking_state.answer_sdp = offer, parked_sdp
     if request.is_from_us:
@@ -178,12 +178,12 @@ def _find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | Non
     store = bridged_calls.dialog_tracker.store
     key = store.profiles.make_table_key(PARKED_CALLS_PROFILE, slot)
     for hash32 in store.profiles.table.list_dialog_hashes(key):
-        for name, _, _ in store.table.bucket_records(hash32):
+        for name, _, _ in store.table.records_in_hash_bucket(hash32):
             dialog = bridged_calls.load_dialog(name)
             if (
                 dialog is None
                 or not dialog.is_live
-                or not store.is_responsible_for(dialog.encoded_record)
+                or not store.is_owned_by_this_node(dialog.encoded_record)
             ):
                 continue
             parking_state = read_parking_state(dialog.encoded_record)
@@ -201,7 +201,7 @@ def _find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | Non
 def _is_parking_in_progress(bridged_calls: BridgeManager, dialog: Dialog) -> bool:
     """Return True if a call is being parked by a transfer that has not completed yet."""
     transfer_state = read_transfer_state(dialog.encoded_record)
-    bridge = read_bridge(dialog.encoded_record)
+    bridge = read_bridge_state(dialog.encoded_record)
     if transfer_state is not None:
         return transfer_state.is_caller_replaced(dialog.key)
     if bridge is None:
@@ -232,8 +232,8 @@ def retrieve_or_recall_if_due(
     (recall), or ended if there is no recall target.
     """
     if bridged_calls.uas_for_call_parking.has_missed_ack(dialog, parking_state):
-        dialog.edit_record(_confirm_dialog_without_ack)
-        bridged_calls.uas_for_call_parking.start_music_or_unpark(dialog)
+        dialog.modify_record(_confirm_dialog_without_ack)
+        bridged_calls.uas_for_call_parking.continue_after_local_answer(dialog)
     elif parking_state.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
             _bridge_parked_call(bridged_calls, dialog, parking_state)
@@ -267,11 +267,11 @@ def start_parking_recall(
     token = bridged_calls.worker.branch_and_route_signer.via_branch_for_own_request(branch_seed)[
         len(VIA_BRANCH_MAGIC_COOKIE) :
     ]
-    call_end = CallPartyReference(
+    call_party = CallPartyReference(
         dialog.key, dialog.did, _callee_tag_of_parked_call(dialog.record(), parking_state), False
     )
     transfer_state = make_server_initiated_transfer(
-        call_end, target, token, parking_state.slot or _REDIRECT_ON_CALLEE_HANG_UP_LABEL
+        call_party, target, token, parking_state.slot or _REDIRECT_ON_CALLEE_HANG_UP_LABEL
     )
     parking_state.expires_at = wall + parking_state.recall_after_s
 
@@ -282,8 +282,8 @@ def start_parking_recall(
         store_transfer_state(record, transfer_state)
         return True
 
-    if dialog.edit_record(store_recall):
-        bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    if dialog.modify_record(store_recall):
+        bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     return True
 
 
@@ -300,7 +300,7 @@ def uri_of_user_who_parked(record: DialogRecord) -> bytes:
     """Return the URI of the user who parked a call; empty if unknown or parked by a command."""
     if record.transferred_by:
         return b"sip:" + record.transferred_by if b"@" in record.transferred_by else b""
-    if is_party_present(record, True):
+    if is_party_still_in_call(record, True):
         return b""
     # in an attended transfer, the transferor is the one who called the slot
     account = caller_account(record)
@@ -339,7 +339,7 @@ def _bridge_parked_call(
             store_transfer_state(record, transfer_state)
             return True
 
-        if parked_call.edit_record(store_transfer):
+        if parked_call.modify_record(store_transfer):
             bridged_calls.notify_owning_worker(parked_call.key)
             return
     bridged_calls.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)

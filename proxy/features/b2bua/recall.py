@@ -41,7 +41,7 @@ def may_recall_transferor(transfer_state: TransferState) -> bool:
     )
 
 
-def build_transfer_back_to_transferor(
+def build_recall_after_failed_transfer(
     signer: BranchAndRouteSigner, key: bytes, failed_state: TransferState
 ) -> TransferState:
     """Build the state of a transfer that takes the transferee back to the transferor.

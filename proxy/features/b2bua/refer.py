@@ -15,7 +15,7 @@ from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.identity import header_line
 from proxy.features.redirect.call_forwarding import diversion_value
-from proxy.features.topology_hiding.call_ids import new_call_id_for_same_worker
+from proxy.features.topology_hiding.call_ids import new_call_id_with_same_worker_hash
 from proxy.registrar.domains import Domains
 from proxy.sip.header_ids import REFER_TO, REFERRED_BY
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
@@ -143,7 +143,7 @@ def derive_new_dialog_key(key: bytes, token: bytes) -> bytes:
 
     The call has its own Call-ID, because a trunk that has seen the old one rejects it with 482.
     """
-    return dialog_key(new_call_id_for_same_worker(token, key.partition(b"\0")[0]), token)
+    return dialog_key(new_call_id_with_same_worker_hash(token, key.partition(b"\0")[0]), token)
 
 
 def is_sip_uri(uri: bytes) -> bool:
@@ -187,11 +187,11 @@ def has_refer_sub_false(refer: Message) -> bool:
 
 
 def transferee_name_addr(
-    refer: Message, record: DialogRecord, call_end: CallPartyReference
+    refer: Message, record: DialogRecord, call_party: CallPartyReference
 ) -> bytes:
     """Return the transferee's display name and URI as the transferor saw them."""
     caller = record.mangled_from_uri or record.from_uri
-    uri = caller if call_end.is_caller else record.to_uri
+    uri = caller if call_party.is_caller else record.to_uri
     display_name = refer.to_addr.display if refer.to_addr.uri == uri else None
     return rewrite_name_addr(parse_name_addr(b"<" + uri + b">"), display_name or None, uri)
 
@@ -233,7 +233,7 @@ def make_server_initiated_transfer(
     target: bytes,
     token: bytes,
     command: bytes,
-    transferee_from: bytes = b"",
+    transferee_from_header: bytes = b"",
 ) -> TransferState:
     """Build the state of a transfer that this server starts itself. The state includes a synthetic
     REFER.
@@ -244,7 +244,8 @@ def make_server_initiated_transfer(
         token: A unique string for the From tag and the Via branch of the REFER.
         command: Identifies what has started the transfer; stored as
             `TransferState.control_command`.
-        transferee_from: The name and URI under which the target sees the transferee, if they are to
+        transferee_from_header: The name and URI under which the target sees the transferee, if they
+        are to
             be overridden.
     """
     call_id = transferor.dialog_key.split(b"\0")[0]
@@ -252,7 +253,7 @@ def make_server_initiated_transfer(
         b"REFER %b SIP/2.0" % target,
         b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % token,
         b"From: <sip:invalid>;tag=%b" % token,
-        b"To: %b" % (transferee_from or b"<sip:invalid>"),
+        b"To: %b" % (transferee_from_header or b"<sip:invalid>"),
         b"Call-ID: %b" % call_id,
         b"CSeq: 1 REFER",
         b"\r\n",
@@ -280,12 +281,12 @@ def refer_notify_content(cseq: int, status: bytes, is_last: bool) -> tuple[bytes
     return headers, b"SIP/2.0 %b\r\n" % status
 
 
-def find_leg_of_call_endpoint(record: DialogRecord, call_end: CallPartyReference) -> Leg | None:
-    """Return the `Leg` of the party, caller or callee, that `call_end` identifies in the dialog
+def find_leg_of_party(record: DialogRecord, call_party: CallPartyReference) -> Leg | None:
+    """Return the `Leg` of the party, caller or callee, that `call_party` identifies in the dialog
     record.
 
     Return None, even for the caller, if the record has no callee with the To tag
-    `call_end.callee_tag`.
+    `call_party.callee_tag`.
     """
-    leg = record.find_callee(call_end.callee_tag)
-    return record.caller if leg is not None and call_end.is_caller else leg
+    leg = record.find_callee(call_party.callee_tag)
+    return record.caller if leg is not None and call_party.is_caller else leg

@@ -24,8 +24,8 @@ from proxy.dialog.bridge import (
     STEP_TRANSFER_FAILED,
     CallPartyReference,
     TransferState,
-    mark_party_as_departed,
-    read_bridge,
+    mark_party_as_having_left,
+    read_bridge_state,
     read_transfer_state,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -37,13 +37,13 @@ from proxy.dialog.topology_hiding import (
     FLAG_B2BUA,
     FLAG_KEEP_CONTACT_USER,
     TopologyHidingState,
-    hiding_state_of_leg,
+    topology_hiding_state_of_leg,
 )
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.attended_transfer import (
-    cancel_early_consultation,
+    cancel_ringing_consultation_call,
     find_consultation_call,
     inactive_sdp,
 )
@@ -58,7 +58,7 @@ from proxy.features.b2bua.refer import (
     decode_billed_user,
     derive_new_dialog_key,
     diversion_line,
-    find_leg_of_call_endpoint,
+    find_leg_of_party,
     has_refer_sub_false,
     is_sip_uri,
     parse_refer_to,
@@ -66,7 +66,7 @@ from proxy.features.b2bua.refer import (
     transferor_headers,
     user_uri,
 )
-from proxy.features.b2bua.stored_transfer import endpoint_of_transferee
+from proxy.features.b2bua.stored_transfer import find_transferee
 from proxy.features.b2bua.transfer import SDP_ANSWER_TIMEOUT_S, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import has_privacy_header, stored_caller_id_headers
@@ -75,7 +75,7 @@ from proxy.features.toll_fraud.parties import find_dialog_party, find_sender_and
 from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.features.toll_fraud.refer import (
     REASON_UNKNOWN_SENDER,
-    is_refer_sender_exempt,
+    may_refer_without_authentication,
     reject_refer,
 )
 from proxy.limits.counters import CALL_TRANSFERS_STARTED
@@ -115,7 +115,7 @@ class AcceptedTransfer:
         # the transferee's address, for which responses are prepared
         self.transferee_address = transferee_address
 
-    def continue_policy_with_invite(
+    def route_target_invite_through_policy(
         self, refer: ServerRequest, call: ServerRequest
     ) -> AsyncOperation:
         """Start the INVITE to the transfer target, and return an awaitable for the policy.
@@ -123,10 +123,10 @@ class AcceptedTransfer:
         The policy coroutine that handled the REFER awaits it, and then continues with the INVITE as
         its request.
         """
-        self.prepare_invite_for_routing(call)
-        return _ResumePolicyWithInvite(refer, call)
+        self.prepare_invite_to_target(call)
+        return _PolicySwitchToInvite(refer, call)
 
-    def prepare_invite_for_routing(self, call: ServerRequest) -> None:
+    def prepare_invite_to_target(self, call: ServerRequest) -> None:
         """Set up the server's own INVITE to the transfer target, so that the policy can route it.
 
         This also creates the dialog record of the new call, and starts hold or music for the
@@ -154,7 +154,7 @@ class AcceptedTransfer:
         dialog = transfer.load_dialog()
         if dialog is not None and transfer_state.sdp_offered_to_target:
             music_on_hold = transfer.music_on_hold = MusicOnHold(
-                transfer, endpoint_of_transferee(dialog, transfer_state)
+                transfer, find_transferee(dialog, transfer_state)
             )
             music_on_hold.send_hold_offer(
                 inactive_sdp(transfer_state.sdp_offered_to_target),
@@ -175,7 +175,7 @@ class AcceptedTransfer:
         key = transfer_state.moh_call_key or derive_new_dialog_key(handler.dialog_key, tag)
         dialog = bridged_calls.load_dialog(handler.dialog_key)
         stored_call = bridged_calls.load_dialog(key)
-        transferee = None if dialog is None else endpoint_of_transferee(dialog, transfer_state)
+        transferee = None if dialog is None else find_transferee(dialog, transfer_state)
         transferee_call = (
             None if transferee is None else bridged_calls.load_dialog(transferee.dialog_key)
         )
@@ -192,7 +192,7 @@ class AcceptedTransfer:
             if not transfer_state.moh_reinvite_cseq:
                 music_on_hold.continue_without_music_server()
             return
-        handler.set_fields_in_transfer_state(moh_call_key=key)
+        handler.set_stored_fields(moh_call_key=key)
         record = transferee_call.record()
         handler.music_on_hold = music_on_hold
 
@@ -230,8 +230,8 @@ async def accept_refer(
     Return the transfer, with the INVITE to the transfer target ready to be routed. Return None if
     the REFER was rejected, or if no INVITE is needed, as in an attended transfer.
 
-    This implements `Request.transfer`, which documents `on_leave`, `notify`, `music` and
-    `renegotiate`.
+    This implements `Request.transfer`, which documents `on_leave`, `notify`,
+    `music` and `renegotiate`.
     """
     if on_leave not in _TRANSFEROR_HANG_UP_MODES:
         raise ValueError(
@@ -278,7 +278,7 @@ async def accept_refer(
     end, record = consultation
     if record.state != DialogState.EARLY:
         return _start_transfer(request, bridged_calls, refer_target, user, transfer_state, end)
-    refer_target = ReferTarget(cancel_early_consultation(bridged_calls, end, record))
+    refer_target = ReferTarget(cancel_ringing_consultation_call(bridged_calls, end, record))
     # let the target's phone process the CANCEL first
     await request.pause(_INVITE_DELAY_AFTER_CANCEL_S)
     return _start_transfer(request, bridged_calls, refer_target, user, transfer_state)
@@ -299,7 +299,7 @@ async def billed_user(request: ProxyRequest) -> User | None:
     if request.forwarding.authenticated_caller:
         return await _authenticate_refer_sender(request)
     if not request.is_from_us:
-        if not is_refer_sender_exempt(request.forwarding):
+        if not may_refer_without_authentication(request.forwarding):
             reject_refer(request, REASON_UNKNOWN_SENDER)
             return None
         return _registered_user_of_sender(request)
@@ -336,14 +336,14 @@ def _start_transfer(
     refer_target: ReferTarget,
     user: User | None,
     transfer_state: TransferState,
-    call_end: CallPartyReference | None = None,
+    call_party: CallPartyReference | None = None,
 ) -> AcceptedTransfer | None:
     """Start a transfer: store its state, reply 202 to the REFER and build the INVITE to the target.
 
     Return None if the REFER is rejected or no INVITE is needed. `user` is billed for the new call.
 
     An attended transfer needs no INVITE, because the transferor already has a consultation call
-    with the transfer target. `call_end` then identifies the transferor in that call.
+    with the transfer target. `call_party` then identifies the transferor in that call.
     """
     refer, worker = request.message, request.worker
     dialog = (
@@ -352,7 +352,7 @@ def _start_transfer(
     if dialog is None or not dialog.is_live:
         request.reply(481)
         return None
-    bridge = read_bridge(dialog.encoded_record)
+    bridge = read_bridge_state(dialog.encoded_record)
     if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
         request.reply(202)  # already done, but the worker crashed before replying
         return None
@@ -362,8 +362,8 @@ def _start_transfer(
         return None
     if state is None:
         state = transfer_state
-        _fill_state_from_refer(state, request, dialog, refer_target, user, call_end)
-        if not dialog.edit_record(
+        _fill_state_from_refer(state, request, dialog, refer_target, user, call_party)
+        if not dialog.modify_record(
             partial(bridged_calls.store_transfer_and_update_timers, transfer_state=state)
         ):
             request.reply(503)
@@ -384,7 +384,7 @@ def _start_transfer(
             state.last_notify_status or b"100 Trying"
         )
     if not has_to_call:
-        bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+        bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     return target_call
 
 
@@ -394,7 +394,7 @@ def _fill_state_from_refer(
     dialog: Dialog,
     refer_target: ReferTarget,
     user: User | None,
-    call_end: CallPartyReference | None,
+    call_party: CallPartyReference | None,
 ) -> None:
     """Add a REFER's details, such as its CSeq and source address, to a new `transfer_state`."""
     refer = request.message
@@ -417,13 +417,13 @@ def _fill_state_from_refer(
         dialog.key, _local_tag_from_refer(request.worker, b"tag", refer)
     )
     transfer_state.target, transfer_state.replaces_header = refer_target
-    if call_end is not None:
+    if call_party is not None:
         transfer_state.step = STEP_AWAITING_TARGET_OFFER
         transfer_state.is_attended = 1
-        transfer_state.target_call_key = call_end.dialog_key
+        transfer_state.target_call_key = call_party.dialog_key
         transfer_state.target_call_callee_tag, transfer_state.target_is_caller = (
-            call_end.callee_tag,
-            int(not call_end.is_caller),
+            call_party.callee_tag,
+            int(not call_party.is_caller),
         )
 
 
@@ -434,10 +434,10 @@ def prepare_call_to_transfer_target(
     transferee's call is gone. `user` is billed for the new call. After a worker crash, exactly the
     same INVITE is built again.
     """
-    transferee = endpoint_of_transferee(dialog, transfer_state)
+    transferee = find_transferee(dialog, transfer_state)
     transferee_call = bridged_calls.load_dialog(transferee.dialog_key)
     record = None if transferee_call is None else transferee_call.record()
-    party_leg = None if record is None else find_leg_of_call_endpoint(record, transferee)
+    party_leg = None if record is None else find_leg_of_party(record, transferee)
     if transferee_call is None or record is None or party_leg is None:
         return None
     if transfer_state.interim_answer_sdp:
@@ -452,9 +452,7 @@ def prepare_call_to_transfer_target(
         and bridged_calls.load_dialog(transfer_state.target_call_key) is None
     ):
         transfer_state.sdp_offered_to_target = reusable_sdp_offer(transferee_call, transferee)
-        transfer.set_fields_in_transfer_state(
-            sdp_offered_to_target=transfer_state.sdp_offered_to_target
-        )
+        transfer.set_stored_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
     headers = _referred_by_and_diversion_lines(
@@ -538,7 +536,7 @@ def _build_transfer_invite(
         worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music "
     )
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (local_hostport, branch)
-    party_leg = find_leg_of_call_endpoint(record, transferee) or Leg()
+    party_leg = find_leg_of_party(record, transferee) or Leg()
     name = transferee_name_addr(refer, record, transferee)
     return parse(
         build_target_invite(
@@ -548,13 +546,15 @@ def _build_transfer_invite(
 
 
 def _inherited_topology_hiding(
-    record: DialogRecord, call_end: CallPartyReference
+    record: DialogRecord, call_party: CallPartyReference
 ) -> TopologyHidingState | None:
     """Return the topology hiding state for the call to a transfer target, or None if the existing
     call in `record` has no topology hiding. The Call-ID prefix and the B2BUA and keep-Contact-user
     flags are copied from that call.
     """
-    hiding_state = hiding_state_of_leg(record, record.find_callee(call_end.callee_tag) or Leg())
+    hiding_state = topology_hiding_state_of_leg(
+        record, record.find_callee(call_party.callee_tag) or Leg()
+    )
     if hiding_state is None:
         return None
     return TopologyHidingState(
@@ -608,18 +608,18 @@ def _track_transfer_call(
     )
 
     def store_transferor(record: DialogRecord) -> bool:
-        mark_party_as_departed(
+        mark_party_as_having_left(
             record, CallPartyReference(record.key, dialog.did, b"", True), transfer_call_key=key
         )
         record.transferred_by = transferor
         record.forwarded_by = b"" if user is None else user.aor
         return True
 
-    is_stored = dialog.edit_record(store_transferor)
+    is_stored = dialog.modify_record(store_transferor)
     if (
         calls.call_setup_takeover is not None
     ):  # the transfer may be resuming after a crash or failover
-        calls.call_setup_takeover.attach_stored_invite_replay(call, dialog)
+        calls.call_setup_takeover.attach_recovery_state_to_invite(call, dialog)
     return is_stored
 
 
@@ -628,7 +628,7 @@ def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
     return None if dialog is None else read_transfer_state(dialog.encoded_record)
 
 
-class _ResumePolicyWithInvite(AsyncOperation):
+class _PolicySwitchToInvite(AsyncOperation):
     """An awaitable that switches a running policy from a REFER to the INVITE for the transfer
     target.
 

@@ -10,19 +10,19 @@ from proxy.dialog.bridge import CallPartyReference
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.local_requests import HeadersAndBody
-from proxy.dialog.nat import is_private_address, real_address_for_contact
+from proxy.dialog.nat import is_private_address, nat_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
 from proxy.features.b2bua.bridged_media import parse_stored_address, rewrite_sdp_for_leg
-from proxy.features.b2bua.connected_line import gets_connected_line_updates
-from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, dummy_request_for_media_relay
-from proxy.features.b2bua.refer import find_leg_of_call_endpoint
+from proxy.features.b2bua.connected_line import should_send_connected_line_updates
+from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, wrap_sdp_in_synthetic_request
+from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.topology_hiding.session_timers import (
     on_2xx_to_own_reinvite,
     reinvite_timer_headers,
     store_sent_sdp,
 )
-from proxy.features.uac.dialog_requests import GLARE_STATUSES, via_branch_seed
+from proxy.features.uac.dialog_requests import GLARE_STATUSES, via_branch_hash_input
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 from proxy.sip.uri import parse_uri
@@ -103,13 +103,13 @@ class Reinvite(TimerOwner):
             self.sent_sdp = extract_sdp(message)
             headers = reinvite_timer_headers(record, self.recipient.is_caller)
             worker = self.transfer.worker
-            if self.connected_line_header and gets_connected_line_updates(
+            if self.connected_line_header and should_send_connected_line_updates(
                 worker, record, leg, self.recipient.is_caller
             ):
                 headers += self.connected_line_header
             content = HeadersAndBody(headers, self.sent_sdp)
             party = CallPartyReference(record.key, b"", leg.tag, self.recipient.is_caller)
-            self.transfer.reinvite_branch_seed_by_party[party] = via_branch_seed(
+            self.transfer.reinvite_branch_seed_by_party[party] = via_branch_hash_input(
                 party, "INVITE", self.cseq
             )
             arguments = ("INVITE", self.cseq, self.on_final_status, content)
@@ -117,7 +117,7 @@ class Reinvite(TimerOwner):
                 record, leg, self.recipient.is_caller, *arguments, None, self.on_response
             )
 
-        relay_request = dummy_request_for_media_relay(
+        relay_request = wrap_sdp_in_synthetic_request(
             record, leg, self.recipient.is_caller, "INVITE", self.cseq, self.offer
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, relay_request, send)
@@ -134,11 +134,11 @@ class Reinvite(TimerOwner):
             return allocated_cseq[0] > 0
 
         dialog = self.transfer.bridged_calls.load_dialog(self.recipient.dialog_key)
-        if dialog is None or not dialog.is_live or not dialog.edit_record(allocate):
+        if dialog is None or not dialog.is_live or not dialog.modify_record(allocate):
             return 0
         return (
             allocated_cseq[0]
-            if self.transfer.set_fields_in_transfer_state(
+            if self.transfer.set_stored_fields(
                 **{self.cseq_field_in_transfer_state: allocated_cseq[0]}
             )
             else 0
@@ -153,12 +153,10 @@ class Reinvite(TimerOwner):
         # it was resent with credentials
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
-            self.transfer.set_fields_in_transfer_state(
-                **{self.cseq_field_in_transfer_state: self.cseq}
-            )
+            self.transfer.set_stored_fields(**{self.cseq_field_in_transfer_state: self.cseq})
         awaits_answer = not self.offer and self.received_sdp != b""
         bridged_calls = self.transfer.bridged_calls
-        has_new_contact = is_new and record_reinvite_2xx(
+        has_new_contact = is_new and update_dialog_from_reinvite_2xx(
             bridged_calls, self.recipient, response, self.sent_sdp
         )
         if has_new_contact and not awaits_answer:  # the prepared ACK has the old Contact
@@ -217,7 +215,7 @@ class SessionRefreshResponseHandler:
         Return True if this method has sent the ACK, so that the transaction must not. It does so if
         a 2xx to a re-INVITE has a new Contact, because the ACK must go there.
         """
-        has_new_contact = not self.has_received_2xx and record_reinvite_2xx(
+        has_new_contact = not self.has_received_2xx and update_dialog_from_reinvite_2xx(
             self.bridged_calls, self.recipient, response
         )
         self.has_received_2xx |= response.status < 300
@@ -228,9 +226,9 @@ class SessionRefreshResponseHandler:
         return self.ack_request is not None
 
 
-def record_reinvite_2xx(
+def update_dialog_from_reinvite_2xx(
     bridged_calls: BridgedCalls,
-    call_end: CallPartyReference,
+    call_party: CallPartyReference,
     response: Message,
     offer: bytes = b"",
 ) -> bool:
@@ -239,24 +237,24 @@ def record_reinvite_2xx(
     The session timer, the party's Contact and the accepted SDP `offer` are stored. Return True if
     the Contact changed.
     """
-    dialog = bridged_calls.load_dialog(call_end.dialog_key) if response.status < 300 else None
+    dialog = bridged_calls.load_dialog(call_party.dialog_key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
-    on_2xx_to_own_reinvite(bridged_calls.worker, dialog, call_end.is_caller, response)
-    store_sent_sdp(dialog, call_end, offer)
-    return dialog.edit_record(
-        partial(update_remote_target, call_end=call_end, contact=remote_target(response))
+    on_2xx_to_own_reinvite(bridged_calls.worker, dialog, call_party.is_caller, response)
+    store_sent_sdp(dialog, call_party, offer)
+    return dialog.modify_record(
+        partial(update_remote_target, call_party=call_party, contact=remote_target(response))
     )
 
 
 def update_remote_target(
-    record: DialogRecord, call_end: CallPartyReference, contact: bytes
+    record: DialogRecord, call_party: CallPartyReference, contact: bytes
 ) -> bool:
     """Store a party's new Contact from a 2xx in the dialog record (RFC 3261 §12.2.1.2).
 
     Return True if the stored Contact changed, and False if the old one is kept.
     """
-    party_leg = find_leg_of_call_endpoint(record, call_end)
+    party_leg = find_leg_of_party(record, call_party)
     if party_leg is None or contact in (b"", party_leg.contact):
         return False
     try:
@@ -264,14 +262,14 @@ def update_remote_target(
         is_behind_nat &= not is_private_address(parse_uri(party_leg.contact).host)
     except BadMessage:
         return False
-    real_address = parse_stored_address(party_leg.real_address)
-    if real_address is not None:
-        party_leg.real_address = real_address_for_contact(contact, party_leg.contact, real_address)
+    nat_address = parse_stored_address(party_leg.nat_address)
+    if nat_address is not None:
+        party_leg.nat_address = nat_address_for_contact(contact, party_leg.contact, nat_address)
     elif is_behind_nat and not party_leg.route_set:  # a policy may have stored the real address
         return False
     party_leg.contact = contact
     return True
 
 
-def ignore_sdp(raw_sdp: bytes, sdp_answer: bytes) -> None:
+def noop_sdp_callback(raw_sdp: bytes, sdp_answer: bytes) -> None:
     """Do nothing; this is the callback for a re-INVITE whose resulting SDP is not needed."""

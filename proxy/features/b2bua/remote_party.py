@@ -26,11 +26,11 @@ class InDialogRequestRecipient:
         self,
         worker: WorkerContext,
         dialog: Dialog | None,
-        forwarding: ForwardingState | None = None,
+        forwarding_state: ForwardingState | None = None,
     ) -> None:
         self.worker = worker
         self.dialog = dialog
-        self.forwarding = forwarding
+        self.forwarding = forwarding_state
 
     def takes(self, method: str) -> bool:
         """Return True if a request with `method` should be relayed to this party, and False if this
@@ -58,7 +58,10 @@ class InDialogRequestRecipient:
             if has_bridge_state(dialog.encoded_record)
             else None
         )
-        if calls is not None and calls.bridged_calls.dialog_answered_by_server(dialog) is not None:
+        if (
+            calls is not None
+            and calls.bridged_calls.find_locally_answered_dialog(dialog) is not None
+        ):
             return True  # the other party is this server, which rejects it itself
         # the server already performs this call's transfers
         if record.bridge_state or record.transfer_state:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import make_request_billed_to_user
+from proxy.core.proxy_request import create_invite_on_behalf_of_user
 from proxy.core.user import User
 from proxy.dialog.bridge import (
     STEP_TRANSFEREE_NOT_YET_CALLED,
@@ -24,9 +24,9 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.b2bua.bridged_media import parse_stored_address
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
-from proxy.features.b2bua.refer import decode_billed_user, find_leg_of_call_endpoint
+from proxy.features.b2bua.refer import decode_billed_user, find_leg_of_party
 from proxy.features.b2bua.refer_handler import prepare_call_to_transfer_target
-from proxy.features.b2bua.stored_transfer import endpoint_of_transferee
+from proxy.features.b2bua.stored_transfer import find_transferee
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import find_dialog_party, local_aor
 from proxy.features.toll_fraud.payers import user_billed_for_parking_recall, user_for_aor
@@ -62,11 +62,11 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     """
     worker = core.worker
     bridged_calls: BridgeManager = worker.features[CallTracker].bridged_calls
-    transferee = endpoint_of_transferee(dialog, transfer_state)
-    call_end = transfer_state.transferor_endpoint(dialog.key)
+    transferee = find_transferee(dialog, transfer_state)
+    call_party = transfer_state.transferor_endpoint(dialog.key)
     transferee_call, record = bridged_calls.load_dialog(transferee.dialog_key), dialog.record()
-    party_leg = find_leg_of_call_endpoint(record, call_end)
-    parties = [(record, call_end)] + (
+    party_leg = find_leg_of_party(record, call_party)
+    parties = [(record, call_party)] + (
         [] if transferee_call is None else [(transferee_call.record(), transferee)]
     )
     transfer_state.refer_listener_id = (
@@ -78,7 +78,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     user = decode_billed_user(transfer_state.billed_user) or (
         user_billed_for_parking_recall(worker, record, transfer_state.target)
         if is_recall
-        else billed_user_for_transfer_command(worker, parties)
+        else find_user_to_bill_for_transfer(worker, parties)
     )
     target_call = prepare_call_to_transfer_target(bridged_calls, dialog, transfer_state, user)
     if target_call is None or party_leg is None:
@@ -87,10 +87,10 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
         )
         return
     address = parse_stored_address(
-        record.source if call_end.is_caller or is_recall else party_leg.destination
+        record.source if call_party.is_caller or is_recall else party_leg.destination
     )
     source = address or parse_address(b"127.0.0.1", 0)
-    invite = make_request_billed_to_user(
+    invite = create_invite_on_behalf_of_user(
         worker,
         target_call.invite_to_target,
         source,
@@ -99,11 +99,11 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     )
     if is_recall or transfer_state.billed_user:
         invite.forwarding.uri_from_3xx_or_refer = transfer_state.target
-    target_call.prepare_invite_for_routing(invite)
+    target_call.prepare_invite_to_target(invite)
     invite.run(core.policy)
 
 
-def billed_user_for_transfer_command(
+def find_user_to_bill_for_transfer(
     worker: WorkerContext, parties: list[DialogRecordAndEndpoint]
 ) -> User | None:
     """Return the user to bill for a transfer that a control command has started.

@@ -15,10 +15,10 @@ import re
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from proxy.dialog.bridge import CallPartyReference, has_bridge_state, read_extension_field
+from proxy.dialog.bridge import CallPartyReference, has_bridge_state, read_optional_field
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
-from proxy.dialog.record import read_leg_string
+from proxy.dialog.record import read_leg_field
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import (
     MediaAnchor,
@@ -77,14 +77,14 @@ def _party_origin_key(party: CallPartyReference) -> bytes:
 
 
 def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
-    return dict(decode_pairs(read_extension_field(payload, _SDP_ORIGINS_RECORD_FIELD)))
+    return dict(decode_pairs(read_optional_field(payload, _SDP_ORIGINS_RECORD_FIELD)))
 
 
 def has_stored_sdp_origins(dialog: Dialog) -> bool:
     """Return True if a dialog's record stores the SDP o= line that was last sent to either
     party.
     """
-    return read_extension_field(dialog.encoded_record, _SDP_ORIGINS_RECORD_FIELD) != b""
+    return read_optional_field(dialog.encoded_record, _SDP_ORIGINS_RECORD_FIELD) != b""
 
 
 def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: bytes) -> bytes:
@@ -117,7 +117,7 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallPartyReference, sdp: b
             )
         }
 
-    dialog.update_extensions(update)
+    dialog.update_optional_fields(update)
     if sent_origin[0].line() == origin.line():
         return sdp
     return _ORIGIN_LINE_PATTERN.sub(lambda _: sent_origin[0].line(), sdp, count=1)
@@ -164,7 +164,7 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
             else {_SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(sent_origins | origins).items()])}
         )
 
-    dialog.update_extensions(update)
+    dialog.update_optional_fields(update)
 
 
 class SdpOriginRewriter:
@@ -212,7 +212,7 @@ class SdpOriginRewriter:
             callback(
                 None
                 if rewritten is None
-                else with_next_sdp_version(self.dialog_tracker, party, rewritten)
+                else update_sdp_origin_version(self.dialog_tracker, party, rewritten)
             )
 
         if (
@@ -232,17 +232,17 @@ class SdpOriginRewriter:
             self.media_anchor.roll_back_offer(dialog, request)
 
 
-def with_next_sdp_version(
-    tracker: DialogTracker, party: CallPartyReference, message: Message
+def update_sdp_origin_version(
+    dialog_tracker: DialogTracker, party: CallPartyReference, message: Message
 ) -> Message:
     """Return a message whose SDP o= line continues the SDP session that `party` has seen so far,
     with an updated version number.
     """
     sdp = extract_sdp(message)
-    new_sdp = rewrite_sdp_origin(tracker, party, sdp)
+    new_sdp = rewrite_sdp_origin(dialog_tracker, party, sdp)
     return message if new_sdp == sdp else with_sdp(message, new_sdp)
 
 
 def _caller_or_callee_endpoint(dialog: Dialog, is_caller: bool) -> CallPartyReference:
-    tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
+    tag = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
     return CallPartyReference(dialog.key, dialog.did, tag, is_caller)

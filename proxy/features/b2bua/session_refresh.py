@@ -14,7 +14,7 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.session_timers import active_session_timers, restart_session_timer
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.refer import find_leg_of_call_endpoint
+from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.topology_hiding.session_timers import reinvite_timer_headers
 from proxy.features.uac.dialog_requests import DIALOG_GONE_STATUSES, GLARE_RETRY_S, GLARE_STATUSES
@@ -37,9 +37,7 @@ def sdp_for_session_refresh_if_due(
         return b""
     if transfer_state.moh_reinvite_cseq or transfer_state.interim_ack_cseq:
         return transfer_state.interim_answer_sdp or transfer_state.moh_offer_sdp
-    transferor_leg = find_leg_of_call_endpoint(
-        record, transfer_state.transferor_endpoint(record.key)
-    )
+    transferor_leg = find_leg_of_party(record, transfer_state.transferor_endpoint(record.key))
     return b"" if transferor_leg is None else transferor_leg.sdp
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from proxy.dialog.bridge import (
     CallPartyReference,
     TransferState,
-    read_bridge,
+    read_bridge_state,
     read_transfer_state,
 )
 from proxy.dialog.decoded import DialogRecord
@@ -20,7 +20,7 @@ from proxy.transaction.timers import TimerOwner
 TransferStateUpdate = Callable[[DialogRecord, TransferState], bool]
 
 
-class TransferStateAccessor(TimerOwner):
+class PersistentTransfer(TimerOwner):
     """Base class of `Transfer` with the methods that read and update the state of a call transfer.
     That `TransferState` is stored in the dialog record, in shared memory.
 
@@ -70,10 +70,10 @@ class TransferStateAccessor(TimerOwner):
         return (
             dialog is not None
             and not self.is_detached_from_stored_state
-            and dialog.edit_record(edit)
+            and dialog.modify_record(edit)
         )
 
-    def set_fields_in_transfer_state(self, **values: bytes | int) -> bool:
+    def set_stored_fields(self, **values: bytes | int) -> bool:
         """Set the fields given as keyword arguments in the `TransferState` in the dialog record.
 
         Return False if nothing was stored. Without arguments the state is rewritten unchanged,
@@ -132,20 +132,20 @@ def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) ->
     return step is not None
 
 
-def endpoint_of_transferee(dialog: Dialog, transfer_state: TransferState) -> CallPartyReference:
+def find_transferee(dialog: Dialog, transfer_state: TransferState) -> CallPartyReference:
     """Return the `CallPartyReference` (dialog key, tag and role) that identifies a transfer's
     transferee.
 
     The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
     is bridged to `dialog`.
     """
-    bridge = read_bridge(dialog.encoded_record)
+    bridge = read_bridge_state(dialog.encoded_record)
     if (
         bridge is not None
-        and bridge.bridged_endpoint is not None
+        and bridge.bridged_call_reference is not None
         and bridge.has_caller_left != transfer_state.transferor_is_caller
     ):
-        return bridge.bridged_endpoint.other_party_endpoint
+        return bridge.bridged_call_reference.opposite_party
     return CallPartyReference(
         dialog.key, dialog.did, transfer_state.callee_tag, not transfer_state.transferor_is_caller
     )

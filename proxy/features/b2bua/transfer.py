@@ -28,10 +28,10 @@ from proxy.dialog.bridge import (
     STEP_TRANSFER_FAILED,
     CallPartyReference,
     TransferState,
-    is_party_present,
+    is_party_still_in_call,
     last_sent_cseq,
-    mark_party_as_departed,
-    read_bridge,
+    mark_party_as_having_left,
+    read_bridge_state,
     read_parking_state,
 )
 from proxy.dialog.decoded import DialogRecord
@@ -52,11 +52,11 @@ from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
 from proxy.features.b2bua.bridging import bridge_dialog_records
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
-from proxy.features.b2bua.local_leg import free_parking_slot
-from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, dummy_request_for_media_relay
+from proxy.features.b2bua.local_leg import release_parking_slot
+from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.offer_answer import (
-    TargetReinvite,
-    TransfereeOfferReinvite,
+    OfferlessReinviteToTransferee,
+    ReinviteToTransferTarget,
     TransfereeReinvite,
     has_transferee_accepted_target_sdp,
     is_sdp_compatible,
@@ -64,20 +64,20 @@ from proxy.features.b2bua.offer_answer import (
     reusable_sdp_offer,
     update_target_sdp,
 )
-from proxy.features.b2bua.recall import build_transfer_back_to_transferor, may_recall_transferor
-from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
+from proxy.features.b2bua.recall import build_recall_after_failed_transfer, may_recall_transferor
+from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, noop_sdp_callback
 from proxy.features.b2bua.session_refresh import sdp_for_session_refresh_if_due
 from proxy.features.b2bua.states import TransferEvent
-from proxy.features.b2bua.stored_transfer import apply_transfer_event, endpoint_of_transferee
+from proxy.features.b2bua.stored_transfer import apply_transfer_event, find_transferee
 from proxy.features.b2bua.transferor import (
     TRANSFEROR_RESPONSE_TIMEOUT_S,
     TransferorDialog,
     bye_end_reason,
     mark_leg_ended,
 )
-from proxy.features.dialog_tracking.setup_state import remove_setup_state
+from proxy.features.dialog_tracking.setup_state import remove_pending_invite_state
 from proxy.features.media.music_on_hold import stop_music
-from proxy.features.uac.dialog_requests import OneShotCallback, clear_pending_bye
+from proxy.features.uac.dialog_requests import OneShotCallback, mark_bye_as_completed
 from proxy.limits.counters import CALL_TRANSFERS_COMPLETED, CALL_TRANSFERS_FAILED
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
@@ -112,7 +112,7 @@ class Transfer(TransferorDialog):
             CallPartyReference, AckRequest
         ] = {}  # ACKs for unwanted 2xx responses
         # asks the transferee for an offer
-        self.offerless_reinvite_to_transferee: TransfereeOfferReinvite | None = None
+        self.offerless_reinvite_to_transferee: OfferlessReinviteToTransferee | None = None
         # by party: the seed of the Via branch of the latest re-INVITE
         self.reinvite_branch_seed_by_party: dict[CallPartyReference, bytes] = {}
         self.is_in_glare_backoff = False  # our re-INVITE ran into glare and will be retried
@@ -238,7 +238,7 @@ class Transfer(TransferorDialog):
         if transfer_state.failure_reason:
             self.abort_after_target_answered(transfer_state.failure_reason)
         elif not transfer_state.target_sdp:
-            transferee = endpoint_of_transferee(dialog, transfer_state)
+            transferee = find_transferee(dialog, transfer_state)
             transferee_call = self.bridged_calls.load_dialog(transferee.dialog_key)
             offer = transfer_state.transferee_updated_sdp or (
                 reusable_sdp_offer(transferee_call, transferee) if transferee_call else b""
@@ -256,7 +256,7 @@ class Transfer(TransferorDialog):
                 self._offer_target_sdp_to_transferee(transfer_state)
                 return
             self._ack_target()  # the ACK may not have been sent before a crash
-            TargetReinvite(self, transfer_state).send_reinvite()
+            ReinviteToTransferTarget(self, transfer_state).send_reinvite()
 
     # -- the transferee ---------------------------------------------------------------------------
 
@@ -268,9 +268,9 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        transferee = endpoint_of_transferee(dialog, transfer_state)
+        transferee = find_transferee(dialog, transfer_state)
         if transfer_state.has_transferor_left:
-            self.start_or_stop_media_relay_music(transferee, stop_music)
+            self.control_music_on_hold(transferee, stop_music)
         if transfer_state.is_call_ending:
             self.abort_after_target_answered(b"487 Request Terminated")
         elif has_transferee_accepted_target_sdp(transfer_state):
@@ -305,9 +305,9 @@ class Transfer(TransferorDialog):
             return
         if transfer_state.interim_answer_sdp:
             # the previous offer has been answered
-            self.set_fields_in_transfer_state(interim_answer_sdp=b"", interim_ack_cseq=0)
-        self.offerless_reinvite_to_transferee = TransfereeOfferReinvite(
-            self, endpoint_of_transferee(dialog, transfer_state), on_sdp
+            self.set_stored_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
+        self.offerless_reinvite_to_transferee = OfferlessReinviteToTransferee(
+            self, find_transferee(dialog, transfer_state), on_sdp
         )
         if transfer_state.target_call_callee_tag:
             connected_line = connected_line_header(
@@ -332,12 +332,12 @@ class Transfer(TransferorDialog):
             return False
         self.offerless_reinvite_to_transferee = (
             self.offerless_reinvite_to_transferee
-            or TransfereeOfferReinvite(
-                self, endpoint_of_transferee(dialog, transfer_state), ignore_sdp
+            or OfferlessReinviteToTransferee(
+                self, find_transferee(dialog, transfer_state), noop_sdp_callback
             )
         )
         self.offerless_reinvite_to_transferee.cseq = transfer_state.interim_ack_cseq
-        return self.offerless_reinvite_to_transferee.send_answer(sdp_answer, on_done)
+        return self.offerless_reinvite_to_transferee.send_ack_with_sdp_answer(sdp_answer, on_done)
 
     def answer_pending_offer_with_hold(self, on_done: Callable[[], None]) -> bool:
         """Put the transferee on hold while the transfer target is still ringing.
@@ -393,12 +393,10 @@ class Transfer(TransferorDialog):
             return
         party = self.bridged_calls.find_party(transfer_state.target_endpoint)
         transferee_call = self.bridged_calls.load_dialog(
-            endpoint_of_transferee(dialog, transfer_state).dialog_key
+            find_transferee(dialog, transfer_state).dialog_key
         )
         if party is None or transferee_call is None or not party.dialog.is_live:
-            self.set_fields_in_transfer_state(
-                moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
-            )
+            self.set_stored_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
             self.abort_after_target_answered(b"487 Request Terminated")
             return
         target_call, record, leg = party
@@ -415,7 +413,7 @@ class Transfer(TransferorDialog):
                 update_target_sdp(self, sdp)
 
         def pass_to_target(message: Message) -> None:
-            ack = dummy_request_for_media_relay(
+            ack = wrap_sdp_in_synthetic_request(
                 record, leg, is_caller, "ACK", cseq, extract_sdp(message)
             )
             rewrite_sdp_for_leg(
@@ -432,12 +430,12 @@ class Transfer(TransferorDialog):
             on_transferee_sdp if transfer_state.sdp_offered_to_target else pass_to_target,
         )
 
-    def let_target_reinvite_win_glare(self, key: bytes) -> bool:
+    def resolve_glare_in_favour_of_target(self, dialog_key: bytes) -> bool:
         """Resolve re-INVITE glare (RFC 3261 §14.1) in favour of a re-INVITE from the transfer
         target.
 
         If this server is waiting to retry its own re-INVITE, it drops the retry and bridges the two
-        calls at once. Return True in that case. `key` is the key of the dialog in which the
+        calls at once. Return True in that case. `dialog_key` is the key of the dialog in which the
         target's re-INVITE arrived.
         """
         _, transfer_state = self.load_dialog_and_state()
@@ -445,7 +443,7 @@ class Transfer(TransferorDialog):
             not self.is_in_glare_backoff
             or transfer_state is None
             or not transfer_state.target_ack_cseq
-            or transfer_state.target_call_key != key
+            or transfer_state.target_call_key != dialog_key
         ):
             return False
         self.is_in_glare_backoff = False
@@ -472,7 +470,7 @@ class Transfer(TransferorDialog):
         dialog, state = self.load_dialog_and_state()
         if dialog is None or state is None:
             return
-        transferee = endpoint_of_transferee(dialog, state)
+        transferee = find_transferee(dialog, state)
         target_call = self.bridged_calls.load_dialog(state.target_call_key)
         transferee_call = self.bridged_calls.load_dialog(transferee.dialog_key)
         if (
@@ -508,7 +506,7 @@ class Transfer(TransferorDialog):
             if (
                 target_call := self.bridged_calls.load_dialog(transfer_state.target_call_key)
             ) is not None:
-                remove_setup_state(target_call)
+                remove_pending_invite_state(target_call)
         if self.ack_request is not None:
             self.ack_request.send()
 
@@ -517,10 +515,10 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        bridge = read_bridge(dialog.encoded_record)
-        if bridge is None or bridge.bridged_endpoint is None:
+        bridge = read_bridge_state(dialog.encoded_record)
+        if bridge is None or bridge.bridged_call_reference is None:
             if transfer_state.has_transferor_left:
-                dialog.edit_record(
+                dialog.modify_record(
                     partial(
                         mark_leg_ended, tag=transfer_state.callee_tag, now_ms=self.worker.wall_ms
                     )
@@ -539,7 +537,7 @@ class Transfer(TransferorDialog):
             )
         # the call was parked at a media server
         elif parking_state is not None and not parking_state.local_to_tag:
-            free_parking_slot(dialog)
+            release_parking_slot(dialog)
         if transfer_state.has_transferor_left or not self._send_bye_to_transferor(
             close_once.on_final_status
         ):
@@ -551,9 +549,7 @@ class Transfer(TransferorDialog):
         """Fail a transfer whose target has already answered, and release the target."""
         _, transfer_state = self.load_dialog_and_state()
         if transfer_state is not None and transfer_state.step == STEP_REINVITING_TARGET:
-            self.set_fields_in_transfer_state(
-                moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
-            )
+            self.set_stored_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
         if transfer_state is not None and transfer_state.is_attended:
             restore_consultation_call(self.bridged_calls, transfer_state, status)
         elif transfer_state is not None and self.target_to_tag:
@@ -597,7 +593,7 @@ class Transfer(TransferorDialog):
                 return False
             if not failed_state.has_transferor_left or not may_recall_transferor(failed_state):
                 return False
-            transfer_state = build_transfer_back_to_transferor(
+            transfer_state = build_recall_after_failed_transfer(
                 self.worker.branch_and_route_signer, self.dialog_key, failed_state
             )
             transfer_state.step = failed_state.step
@@ -609,11 +605,11 @@ class Transfer(TransferorDialog):
         if (
             dialog is None
             or self.is_detached_from_stored_state
-            or not dialog.edit_record(store_recall)
+            or not dialog.modify_record(store_recall)
         ):
             return False
         self.remove_from_running_transfers()
-        self.in_dialog_sender.run_pending_dialog_actions(self.dialog_key)
+        self.in_dialog_sender.send_due_requests_for_dialog(self.dialog_key)
         return True
 
     def clean_up_after_failure(self) -> None:
@@ -634,10 +630,10 @@ class Transfer(TransferorDialog):
             dialog is not None
             and transfer_state is not None
             and transfer_state.moh_reinvite_cseq
-            and transfer_state.has_both_parties
+            and transfer_state.has_transferor_and_transferee
         ):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, endpoint_of_transferee(dialog, transfer_state)
+                self, find_transferee(dialog, transfer_state)
             )
             self.music_on_hold.reconnect_transferor(transfer_state)
             return
@@ -645,9 +641,9 @@ class Transfer(TransferorDialog):
 
         def record_departure(record: DialogRecord, transfer_state: TransferState) -> bool:
             if transfer_state.has_transferor_left and not record.bridge_state:
-                mark_party_as_departed(record, transfer_state.transferor_endpoint(record.key))
+                mark_party_as_having_left(record, transfer_state.transferor_endpoint(record.key))
             # the transferee is in another dialog
-            elif transfer_state.has_transferor_left and is_party_present(
+            elif transfer_state.has_transferor_left and is_party_still_in_call(
                 record, bool(transfer_state.transferor_is_caller)
             ):
                 mark_leg_ended(record, transfer_state.callee_tag, self.worker.wall_ms)
@@ -668,7 +664,7 @@ class Transfer(TransferorDialog):
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and dialog.is_live:  # no re-INVITE may follow a BYE (§15.1.1)
-            self.set_fields_in_transfer_state(is_call_ending=1)
+            self.set_stored_fields(is_call_ending=1)
         if transfer_state is not None and transfer_state.is_attended:
             if transfer_state.step in (STEP_AWAITING_TARGET_OFFER, STEP_REINVITING_TRANSFEREE):
                 self.abort_after_target_answered(b"487 Request Terminated")
@@ -683,7 +679,7 @@ class Transfer(TransferorDialog):
 
     # -- lifetime and timers ----------------------------------------------------------------------
 
-    def write_progress_heartbeat(self) -> None:
+    def renew_worker_ownership(self) -> None:
         """Rewrite the stored transfer state as a heartbeat, so that no other worker restarts the
         transfer.
 
@@ -693,14 +689,14 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        self.set_fields_in_transfer_state(
+        self.set_stored_fields(
             internal_start_attempt_count=min(transfer_state.internal_start_attempt_count, 1)
         )
         if text := sdp_for_session_refresh_if_due(
             dialog.record(), transfer_state, self.worker.wall
         ):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, endpoint_of_transferee(dialog, transfer_state)
+                self, find_transferee(dialog, transfer_state)
             )
             self.music_on_hold.refresh_session(transfer_state, text)
 
@@ -714,7 +710,7 @@ class Transfer(TransferorDialog):
                 if transfer_state.transferor_is_caller
                 else FLAG_BYE_TO_CALLEE_PENDING
             )
-            clear_pending_bye(
+            mark_bye_as_completed(
                 record,
                 transfer_state.callee_tag,
                 bit,
@@ -726,7 +722,7 @@ class Transfer(TransferorDialog):
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and transfer_state is not None:
-            dialog.edit_record(edit)
+            dialog.modify_record(edit)
         self.remove_from_running_transfers()
 
     def add_to_running_transfers(self) -> None:

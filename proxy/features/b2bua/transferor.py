@@ -18,7 +18,7 @@ from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_P
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.refer import refer_notify_content
-from proxy.features.b2bua.stored_transfer import TransferStateAccessor, endpoint_of_transferee
+from proxy.features.b2bua.stored_transfer import PersistentTransfer, find_transferee
 from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music
 from proxy.features.topology_hiding.session_timers import store_session_timers
@@ -29,7 +29,7 @@ TRANSFEROR_RESPONSE_TIMEOUT_S: Final = 2.0
 _SIPFRAG_CONTENT_TYPE: Final = b"message/sipfrag;version=2.0"
 
 
-class TransferorDialog(TransferStateAccessor):
+class TransferorDialog(PersistentTransfer):
     """Base class of `Transfer` that sends requests to the transferor and handles its hang-up."""
 
     def notify_transferor(self, status: bytes, on_done: Callable[[], None] | None = None) -> None:
@@ -141,7 +141,7 @@ class TransferorDialog(TransferStateAccessor):
         If the transferee is still waiting for the transfer target and no music-on-hold server is
         used, the call's media relay starts to play music to the transferee.
         """
-        self.set_fields_in_transfer_state(has_transferor_left=1)
+        self.set_stored_fields(has_transferor_left=1)
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
@@ -151,11 +151,9 @@ class TransferorDialog(TransferStateAccessor):
             transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_TARGET_OFFER)
             and not transfer_state.moh_uri
         ):
-            self.start_or_stop_media_relay_music(
-                endpoint_of_transferee(dialog, transfer_state), start_music
-            )
+            self.control_music_on_hold(find_transferee(dialog, transfer_state), start_music)
 
-    def start_or_stop_media_relay_music(
+    def control_music_on_hold(
         self, transferee: CallPartyReference, action: Callable[[MediaAnchor, Dialog, bytes], None]
     ) -> None:
         """Start or stop the music on hold that the media relay plays to the transferee.

@@ -35,14 +35,14 @@ class NotifySender:
         self.in_flight_notifies: dict[bytes, UacRequest] = {}  # by subscription instance
         self.queued_notifies: dict[bytes, Notification] = {}
 
-    def store_subscribers_at_limit(self, data: bytes) -> None:
+    def set_watchers_at_subscription_limit(self, encoded_watchers: bytes) -> None:
         """Update this worker's list of the BLF subscribers that already watch the maximum number of
         users.
 
-        `data` is the encoded list.
+        `encoded_watchers` is the encoded list.
         """
         self.subscriptions.watchers_at_subscription_limit = frozenset(
-            name for _, name in decode_pairs(data)
+            name for _, name in decode_pairs(encoded_watchers)
         )
 
     def send_or_queue_notify(self, data: bytes) -> None:
@@ -62,9 +62,9 @@ class NotifySender:
         response.
         """
         watcher, subscription_id = notification.watcher, notification.watcher.instance
-        user = watcher.extension_fields.get(WATCHER_URI_FIELD, b"")
+        user = watcher.optional_fields.get(WATCHER_URI_FIELD, b"")
         try:
-            dialog_routing = notification.routing_to_watcher(
+            dialog_routing = notification.destination_of_watcher(
                 party_address_after_reconnect(self.worker, user, watcher.contact, watcher.received)
             )
         except BadMessage:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.proxy_request import is_same_tenant
-from proxy.dialog.nat import caller_real_address
+from proxy.dialog.nat import caller_nat_address
 from proxy.dialog.route_set import extract_route_set_to_caller, remote_target
 from proxy.errors import LockTimeout, TableFull
 from proxy.features.auth.authentication import Authentication
@@ -91,7 +91,7 @@ def _store_subscription(
     now_ms = request.worker.wall_ms
     if (
         is_new
-        and watcher.extension_fields[subscription_fields.WATCHER_AOR_FIELD]
+        and watcher.optional_fields[subscription_fields.WATCHER_AOR_FIELD]
         in subscriptions.watchers_at_subscription_limit
     ):
         raise TableFull(
@@ -133,7 +133,7 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
     realm = auth.realm_for_uri(request, uri)
     domain = auth.subscriber_domain_for_uri(request, uri, realm)
     cached_result = await users.lookup(
-        auth.subscriber_query(unescape_user(uri.user), realm, domain)
+        auth.build_subscriber_query(unescape_user(uri.user), realm, domain)
     )
     return aor if cached_result is None or cached_result.lookup_status == RESULT_FOUND else None
 
@@ -147,17 +147,17 @@ def _is_duplicate_subscription(old: Binding, new: Binding) -> bool:
     return (
         old.is_live(new.allowed_methods_mask)
         and extract_host(old.received) == extract_host(new.received)
-        and old.extension_fields.get(subscription_fields.EVENT_FIELD)
-        == new.extension_fields[subscription_fields.EVENT_FIELD]
-        and old.extension_fields.get(subscription_fields.WATCHER_URI_FIELD)
-        == new.extension_fields[subscription_fields.WATCHER_URI_FIELD]
+        and old.optional_fields.get(subscription_fields.EVENT_FIELD)
+        == new.optional_fields[subscription_fields.EVENT_FIELD]
+        and old.optional_fields.get(subscription_fields.WATCHER_URI_FIELD)
+        == new.optional_fields[subscription_fields.WATCHER_URI_FIELD]
         and _watched_user_part(old) == _watched_user_part(new)
     )
 
 
 def _watched_user_part(subscription: Binding) -> bytes:
     """Return the user or alias that a subscription was addressed to, without the domain."""
-    uri = subscription.extension_fields.get(subscription_fields.WATCHED_URI_FIELD, b"")
+    uri = subscription.optional_fields.get(subscription_fields.WATCHED_URI_FIELD, b"")
     return unescape_user(uri.partition(b":")[2].partition(b"@")[0])
 
 
@@ -183,9 +183,9 @@ def _matches_subscription(message: Message, existing: Binding, now: int) -> bool
     subscription is still live or the SUBSCRIBE is a retransmission.
     """
     is_retransmission = message.cseq <= existing.cseq
-    return existing.extension_fields.get(
-        subscription_fields.LOCAL_TAG_FIELD
-    ) == message.to_tag and (is_retransmission or existing.is_live(now))
+    return existing.optional_fields.get(subscription_fields.LOCAL_TAG_FIELD) == message.to_tag and (
+        is_retransmission or existing.is_live(now)
+    )
 
 
 def requested_expires(message: Message) -> int:
@@ -200,7 +200,7 @@ def _build_subscription(request: ProxyRequest, existing: Binding | None, expires
     listener: Address = worker.server_identity.listeners[request.listener]
     watcher = Binding(remote_target(message), message.call_id, message.cseq)
     watcher.instance = subscription_id(message.call_id, message.from_tag)
-    watcher.received = caller_real_address(message, request.source)
+    watcher.received = caller_nat_address(message, request.source)
     watcher.path = extract_route_set_to_caller(message)
     if existing is not None and message.to_tag:
         # the route set does not change within a dialog (RFC 3261 §12.2)
@@ -212,7 +212,7 @@ def _build_subscription(request: ProxyRequest, existing: Binding | None, expires
     watcher.allowed_methods_mask = (
         worker.wall if existing is None else existing.allowed_methods_mask
     )
-    watcher.extension_fields = {
+    watcher.optional_fields = {
         subscription_fields.EVENT_FIELD: message.header(EVENT) or b"dialog",
         subscription_fields.LOCAL_TAG_FIELD: message.to_tag
         or worker.branch_and_route_signer.local_to_tag(message),

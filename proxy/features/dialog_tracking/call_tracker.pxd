@@ -1,19 +1,19 @@
 cimport cython
 
-from proxy.features.toll_fraud.protected cimport ProtectedAddresses
+from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
 from proxy.core.hooks cimport DialogObserver
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.ended_call cimport user_at_host
-from proxy.dialog.nat cimport caller_real_address, sender_real_address
+from proxy.dialog.nat cimport caller_nat_address, sender_nat_address
 from proxy.dialog.record cimport dialog_key, format_dialog_id
 from proxy.dialog.route_set cimport remote_target
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.store cimport DialogStore
-from proxy.dialog.transitions cimport storable_sdp
+from proxy.dialog.transitions cimport extract_sdp_to_store
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.dialog.validation cimport remote_target_and_route_set
 from proxy.features.dialog_tracking.callee_fields cimport (
-    is_gateway_or_retargeted_uri, set_callee_cdr_fields,
+    is_gateway_or_rewritten_request_uri, set_callee_cdr_fields,
 )
 from proxy.features.dialog_tracking.cseq cimport (
     restore_refer_event_id,
@@ -21,14 +21,14 @@ from proxy.features.dialog_tracking.cseq cimport (
     restore_response_cseq,
 )
 from proxy.features.dialog_tracking.setup_state cimport (
-    end_dialog_with_final_response, remove_setup_state_on_next_write, store_setup_state,
+    end_dialog_with_final_response, remove_pending_invite_on_next_write, store_pending_invite_state,
 )
 from proxy.core.request cimport ServerRequest
-from proxy.core.branch cimport Branch, BranchOwner
+from proxy.core.branch cimport Branch, BranchEventHandler
 from proxy.core.header_changes cimport HeaderChanges, contact_uri_set_by_policy
 from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, asks_for_identity_privacy
 from proxy.core.forwarding cimport ForwardingState
-from proxy.core.loop_detection cimport via_branch_before_spiral
+from proxy.core.loop_detection cimport original_via_branch_of_spiral
 from proxy.core.context cimport WorkerContext
 from proxy.shm.named_values cimport encode_pairs
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
@@ -50,64 +50,67 @@ cdef bytes EMPTY_BYTES
 cdef class CallTracker(DialogObserver):
     cdef readonly WorkerContext worker
     cdef readonly DialogTracker dialog_tracker
-    cdef ProtectedAddresses toll_fraud_protected_addresses
+    cdef GatewayAndTrustedAddresses toll_fraud_protected_addresses
     cdef public object bridged_calls, call_setup_takeover
     cdef public unsigned int pid
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
     cdef on_initial_invite(self, object request)
-    cdef bint is_call_owned_by_other_worker_or_node(self, BranchOwner fork) except -1
+    cdef bint is_call_owned_by_other_worker_or_node(self, BranchEventHandler fork) except -1
     cdef bint take_over_orphaned_call_setup(
         self, Message message, bytes data, Address source, int listener
     ) except -1
     cdef public bint stores_sdp
     @cython.locals(rules=DialogTrackingSettings, dialog=Dialog)
-    cdef int before_forward(self, ForwardingState forwarding) except -1
+    cdef int before_forward(self, ForwardingState forwarding_state) except -1
     @cython.locals(
         message=Message, source=Address, outer_dialog=Dialog, dialog=Dialog, first_branch=bytes,
-        real_address=bytes, listener=Address, account=bytes,
+        nat_address=bytes, listener=Address, account=bytes,
     )
-    cpdef bint create_dialog(self, ForwardingState forwarding, unsigned int flags,
+    cpdef bint create_dialog(self, ForwardingState forwarding_state, unsigned int flags,
                      unsigned int lifetime_s, bytes sharing_tag) except *
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
-    cdef _store_rewritten_headers(self, ForwardingState forwarding)
+    cdef _store_rewritten_headers(self, ForwardingState forwarding_state)
     @cython.locals(dialog=Dialog)
-    cpdef Dialog find_dialog(self, ForwardingState forwarding)
+    cpdef Dialog find_dialog(self, ForwardingState forwarding_state)
     @cython.locals(method=str, status=int)
-    cdef int on_in_dialog_request(self, ForwardingState forwarding, Dialog dialog) except -1
+    cdef int on_in_dialog_request(self, ForwardingState forwarding_state, Dialog dialog) except -1
     @cython.locals(dialog=Dialog)
-    cdef on_invite_rejected(self, ForwardingState forwarding, int status)
+    cdef on_invite_rejected(self, ForwardingState forwarding_state, int status)
     @cython.locals(dialog=Dialog)
-    cdef on_branches_changed(self, BranchOwner fork)
+    cdef on_branches_changed(self, BranchEventHandler fork)
     @cython.locals(dialog=Dialog, store=DialogStore, payload=bytes)
-    cdef bint does_peer_node_receive_responses(
-        self, ForwardingState forwarding, bint has_response, list unresponsive_branches
+    cdef bint are_responses_routed_to_anycast_peer(
+        self, ForwardingState forwarding_state, bint has_response, list unresponsive_branches
     ) except *
     @cython.locals(forwarding=ForwardingState, client=Transaction, dialog=Dialog, contact=bytes)
-    cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
+    cdef on_response(self, BranchEventHandler fork, int status, Message message, Branch branch)
     @cython.locals(forwarding=ForwardingState, client=Transaction, destination=Address,
                    listener=Address, socket=bytes, flags=int)
-    cdef _on_initial_response(self, Dialog dialog, BranchOwner fork, Branch branch, Message message,
-                              bytes contact)
+    cdef _on_initial_response(
+        self, Dialog dialog, BranchEventHandler fork, Branch branch, Message message, bytes contact
+    )
     cpdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, sender_contact=bytes, sender_address=bytes)
-    cdef _apply_target_refresh(self, ForwardingState forwarding, bytes contact, bytes real_address)
+    cdef _apply_target_refresh(
+        self, ForwardingState forwarding_state, bytes contact, bytes nat_address
+    )
     @cython.locals(dialog=Dialog)
-    cdef Dialog reload_dialog(self, BranchOwner fork)
+    cdef Dialog reload_dialog(self, BranchEventHandler fork)
     @cython.locals(dialog=Dialog)
-    cdef on_fork_succeeded(self, BranchOwner fork)
+    cdef on_fork_succeeded(self, BranchEventHandler fork)
     @cython.locals(forwarding=ForwardingState, dialog=Dialog, status=int)
-    cdef on_fork_failed(self, BranchOwner fork, Branch best_branch)
+    cdef on_all_branches_failed(self, BranchEventHandler fork, Branch best_branch)
     @cython.locals(dialog=Dialog)
-    cdef on_branch_ended(self, BranchOwner fork, Branch branch, Message message)
+    cdef on_branch_ended(self, BranchEventHandler fork, Branch branch, Message message)
     @cython.locals(dialog=Dialog)
-    cdef bint before_stateless_request(self, ForwardingState forwarding) except -1
+    cdef bint before_stateless_forwarding(self, ForwardingState forwarding_state) except -1
     @cython.locals(dialog=Dialog)
-    cpdef on_ack_sent(self, ForwardingState forwarding)
+    cpdef on_ack_sent(self, ForwardingState forwarding_state)
     cdef Message restore_cseq_and_dialog_ids(self, Message response)
     cdef bint on_unmatched_response(self, Message response) except -1
     cpdef on_stateless_response(self, Message response, Address source, int listener)
-    cpdef bint restore_route_from_dialog(self, ForwardingState forwarding) except *
+    cpdef bint restore_route_from_dialog(self, ForwardingState forwarding_state) except *
 
 @cython.locals(uri=bytes)
-cdef int _caller_identity_dialog_flags(ForwardingState forwarding) except -1
+cdef int _caller_identity_dialog_flags(ForwardingState forwarding_state) except -1
 cdef bint _has_identity_headers(Message invite) except -1

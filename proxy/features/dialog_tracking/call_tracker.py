@@ -12,13 +12,13 @@ from typing import Any
 import cython
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
-from proxy.core.branch import Branch, BranchOwner
+from proxy.core.branch import Branch, BranchEventHandler
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import response_with_cseq
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
 from proxy.core.hooks import DialogObserver
-from proxy.core.loop_detection import via_branch_before_spiral
+from proxy.core.loop_detection import original_via_branch_of_spiral
 from proxy.core.privacy import asks_for_identity_privacy, has_privacy_header, is_anonymous_uri
 from proxy.core.reject_reasons import record_branch_failure
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
@@ -43,23 +43,23 @@ from proxy.dialog.layout import (
     SHARING_TAG_INDEX,
     STATE_OFFSET,
 )
-from proxy.dialog.nat import caller_real_address, sender_real_address
+from proxy.dialog.nat import caller_nat_address, sender_nat_address
 from proxy.dialog.record import (
-    copy_with_dialog_string,
     dialog_key,
     format_dialog_id,
+    replace_dialog_field,
 )
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
-from proxy.dialog.transitions import storable_sdp
+from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import (
     Validity,
     remote_target_and_route_set,
     validate_in_dialog_request,
 )
 from proxy.features.dialog_tracking.callee_fields import (
-    is_gateway_or_retargeted_uri,
+    is_gateway_or_rewritten_request_uri,
     set_callee_cdr_fields,
 )
 from proxy.features.dialog_tracking.cseq import (
@@ -83,18 +83,18 @@ from proxy.features.dialog_tracking.ring_timeout import on_487_without_caller_ca
 from proxy.features.dialog_tracking.setup_state import (
     end_dialog_with_final_response,
     find_stored_branch,
-    remove_setup_state_on_next_write,
-    store_setup_state,
+    remove_pending_invite_on_next_write,
+    store_pending_invite_state,
 )
 from proxy.features.dialog_tracking.stateless_responses import track_stateless_response
 from proxy.features.dialog_tracking.unreplicated import (
+    apply_cseq_offset_stored_in_route,
     guess_branches_to_cancel,
     infer_missed_2xx,
     recover_unreplicated_dialog,
-    renumber_cseq_from_route_header,
 )
-from proxy.features.toll_fraud.protected import ProtectedAddresses
-from proxy.features.topology_hiding.glare import raise_if_b2bua_must_respond
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
+from proxy.features.topology_hiding.glare import reject_conflicting_in_dialog_request
 from proxy.shm.little_endian import put_u32
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -140,10 +140,10 @@ class CallTracker(DialogObserver):
     def __init__(self, worker: WorkerContext, dialog_tracker: DialogTracker) -> None:
         self.worker = worker
         self.dialog_tracker = dialog_tracker
-        self.toll_fraud_protected_addresses = worker.features[ProtectedAddresses]
+        self.toll_fraud_protected_addresses = worker.features[GatewayAndTrustedAddresses]
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
         self.bridged_calls: Any = None  # the manager of bridged (transferred or parked) calls
-        # the `CallTakeover`, if this worker resumes calls in setup
+        # the `CallSetupFailover`, if this worker resumes calls in setup
         self.call_setup_takeover: Any = None
         self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
 
@@ -161,63 +161,65 @@ class CallTracker(DialogObserver):
             message = invite.message
             dialog = self.dialog_tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
             if dialog is not None:
-                self.call_setup_takeover.attach_stored_invite_replay(request, dialog)
+                self.call_setup_takeover.attach_recovery_state_to_invite(request, dialog)
 
-    def before_forward(self, forwarding: ForwardingState) -> int:
+    def before_forward(self, forwarding_state: ForwardingState) -> int:
         """Create or update the dialog record of a request that is about to be forwarded. Return 0
         to allow the request, or the status code with which to reject it.
         """
-        if len(forwarding.message.to_tag) > 0:
-            dialog = self.find_dialog(forwarding)
+        if len(forwarding_state.message.to_tag) > 0:
+            dialog = self.find_dialog(forwarding_state)
             if dialog is not None:
-                return self.on_in_dialog_request(forwarding, dialog)
-            if forwarding.dialog_id:
-                renumber_cseq_from_route_header(self.dialog_tracker, forwarding)
+                return self.on_in_dialog_request(forwarding_state, dialog)
+            if forwarding_state.dialog_id:
+                apply_cseq_offset_stored_in_route(self.dialog_tracker, forwarding_state)
             return 0
-        if not forwarding.is_invite or not forwarding.adds_record_route:
+        if not forwarding_state.is_invite or not forwarding_state.adds_record_route:
             return 0
         rules = self.dialog_tracker.store.rules
-        if forwarding.dialog is None and not rules.tracks_all_calls:
+        if forwarding_state.dialog is None and not rules.tracks_all_calls:
             return 0
-        if self.create_dialog(forwarding, 0, 0, EMPTY_BYTES):
-            if forwarding.pending_header_changes is not None:
-                self._store_rewritten_headers(forwarding)
-            if asks_for_identity_privacy(forwarding.message, forwarding.pending_header_changes) or (
-                self.stores_sdp and _has_identity_headers(forwarding.message)
-            ):
-                store_caller_id_headers(forwarding)
+        if self.create_dialog(forwarding_state, 0, 0, EMPTY_BYTES):
+            if forwarding_state.pending_header_changes is not None:
+                self._store_rewritten_headers(forwarding_state)
+            if asks_for_identity_privacy(
+                forwarding_state.message, forwarding_state.pending_header_changes
+            ) or (self.stores_sdp and _has_identity_headers(forwarding_state.message)):
+                store_caller_id_headers(forwarding_state)
             return 0
         return 503 if rules.refuse_when_full else 0
 
     def create_dialog(
-        self, forwarding: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes
+        self, forwarding_state: ForwardingState, flags: int, lifetime_s: int, sharing_tag: bytes
     ) -> bool:
         """Create the dialog record for an initial INVITE; return False if the table is full."""
-        if forwarding.dialog is not None:  # created earlier for a profile, media relay or transfer
+        if (
+            forwarding_state.dialog is not None
+        ):  # created earlier for a profile, media relay or transfer
             if flags or lifetime_s or sharing_tag:
-                forwarding.dialog.edit_encoded_record(
+                forwarding_state.dialog.edit_encoded_record(
                     partial(_with_dialog_options, flags, lifetime_s, sharing_tag)
                 )
             return True
-        message, source = forwarding.message, forwarding.source
+        message, source = forwarding_state.message, forwarding_state.source
         if message.via_count > 1:
             # a spiral: the dialog created on the first pass covers this pass too
-            first_branch = via_branch_before_spiral(forwarding)
+            first_branch = original_via_branch_of_spiral(forwarding_state)
             outer_dialog = (
                 self.dialog_tracker.find_dialog_created_by_invite(message, first_branch)
                 if first_branch
                 else None
             )
             if outer_dialog is not None and outer_dialog.is_live:
-                forwarding.dialog_id = outer_dialog.did
+                forwarding_state.dialog_id = outer_dialog.did
                 return True
-        listener: Address = self.worker.server_identity.listeners[forwarding.listener]
-        real_address = caller_real_address(message, source)
+        listener: Address = self.worker.server_identity.listeners[forwarding_state.listener]
+        nat_address = caller_nat_address(message, source)
         if source.tls_server_name and self.toll_fraud_protected_addresses.is_trusted_source(source):
             flags |= FLAG_CALLER_TLS_VERIFIED
-        account = forwarding.authenticated_caller
+        account = forwarding_state.authenticated_caller
         if account:
-            flags |= _caller_identity_dialog_flags(forwarding)
+            flags |= _caller_identity_dialog_flags(forwarding_state)
             account = (
                 EMPTY_BYTES
                 if flags & FLAG_CALLER_AUTHENTICATED
@@ -231,48 +233,50 @@ class CallTracker(DialogObserver):
             flags,
             lifetime_s,
             source.hostport_with_uri_params,
-            real_address,
+            nat_address,
             sharing_tag,
             account,
         )
         if dialog is None:
             return False
-        forwarding.dialog_id = dialog.did
-        forwarding.dialog = dialog
+        forwarding_state.dialog_id = dialog.did
+        forwarding_state.dialog = dialog
         return True
 
-    def _store_rewritten_headers(self, forwarding: ForwardingState) -> None:
+    def _store_rewritten_headers(self, forwarding_state: ForwardingState) -> None:
         """Store the Contact, From and To that the callee sees, if the policy changed them."""
-        changes, dialog = forwarding.pending_header_changes, forwarding.dialog
+        changes, dialog = forwarding_state.pending_header_changes, forwarding_state.dialog
         if changes is None or dialog is None:
             return
         contact = contact_uri_set_by_policy(changes, self.worker.server_identity)
-        if not contact and not forwarding.headers_before_rewrite:
+        if not contact and not forwarding_state.headers_before_rewrite:
             return
         uris = [
             parse_name_addr(changes.changed_value(header)).uri
-            if header in forwarding.headers_before_rewrite
+            if header in forwarding_state.headers_before_rewrite
             else EMPTY_BYTES
             for header in (FROM, TO)
         ]
         if contact or uris[0] or uris[1]:
             dialog.store_rewritten_uris(contact, uris[0], uris[1])
 
-    def find_dialog(self, forwarding: ForwardingState) -> Dialog | None:
+    def find_dialog(self, forwarding_state: ForwardingState) -> Dialog | None:
         """Return the dialog that a request belongs to, or None if there is none. If the request
-        carries this server's dialog ID (`forwarding.dialog_id`), only the dialog with that ID
+        carries this server's dialog ID (`forwarding_state.dialog_id`), only the dialog with that ID
         matches.
         """
-        if forwarding.dialog is None:
-            dialog = self.dialog_tracker.match_dialog(forwarding.message, forwarding.dialog_id)
-            if dialog is None and forwarding.dialog_id:
-                dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding)
+        if forwarding_state.dialog is None:
+            dialog = self.dialog_tracker.match_dialog(
+                forwarding_state.message, forwarding_state.dialog_id
+            )
+            if dialog is None and forwarding_state.dialog_id:
+                dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding_state)
             elif dialog is not None and dialog.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
-                infer_missed_2xx(dialog, forwarding.message.method)
-            forwarding.dialog = dialog
-        return forwarding.dialog
+                infer_missed_2xx(dialog, forwarding_state.message.method)
+            forwarding_state.dialog = dialog
+        return forwarding_state.dialog
 
-    def on_in_dialog_request(self, forwarding: ForwardingState, dialog: Dialog) -> int:
+    def on_in_dialog_request(self, forwarding_state: ForwardingState, dialog: Dialog) -> int:
         """Track an in-dialog request; return 0, or 481 if the dialog has already ended.
 
         A BYE is allowed even in an ended dialog, because the worker that forwarded the first BYE
@@ -281,18 +285,18 @@ class CallTracker(DialogObserver):
         REFER creates.
         """
         if (
-            forwarding.topology_hiding_state is not None
-            and forwarding.topology_hiding_state.is_b2bua
+            forwarding_state.topology_hiding_state is not None
+            and forwarding_state.topology_hiding_state.is_b2bua
         ):
-            raise_if_b2bua_must_respond(forwarding, dialog)
-        method = forwarding.message.method
+            reject_conflicting_in_dialog_request(forwarding_state, dialog)
+        method = forwarding_state.message.method
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
-            restore_refer_event_id(forwarding, dialog)
+            restore_refer_event_id(forwarding_state, dialog)
         if (
             get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE
             and dialog.callee_leg_offset >= 0
         ):
-            status: int = self.bridged_calls.on_in_dialog_request(forwarding, dialog)
+            status: int = self.bridged_calls.on_in_dialog_request(forwarding_state, dialog)
             if status != _BRIDGE_RESULT_FORWARD_NORMALLY:
                 return status
         if method == "BYE":
@@ -303,43 +307,43 @@ class CallTracker(DialogObserver):
             or dialog.is_live
             or not dialog.store.rules.rejects_requests_after_end
         ):
-            dialog.on_in_dialog_request(forwarding.message)
+            dialog.on_in_dialog_request(forwarding_state.message)
         else:
             return 481
         if dialog.callee_leg_offset >= 0:
-            translate_in_dialog_request_cseq(forwarding, dialog)
+            translate_in_dialog_request_cseq(forwarding_state, dialog)
         if (
             method == "BYE"
             and self.dialog_tracker.store.rules.replicated
             and self.peers_may_have_unreplicated_calls()
         ):
-            add_safety_margin_to_bye_cseq(forwarding, dialog)
+            add_safety_margin_to_bye_cseq(forwarding_state, dialog)
         return 0
 
-    def on_invite_rejected(self, forwarding: ForwardingState, status: int) -> None:
+    def on_invite_rejected(self, forwarding_state: ForwardingState, status: int) -> None:
         """Mark the dialog as failed because the policy rejected or dropped its INVITE."""
-        dialog = forwarding.dialog
-        if dialog is None or forwarding.message.to_tag:
+        dialog = forwarding_state.dialog
+        if dialog is None or forwarding_state.message.to_tag:
             return
         dialog.on_failure(status)
 
     # -- fork events ------------------------------------------------------------------------------
 
-    def on_branches_changed(self, fork: BranchOwner) -> None:
+    def on_branches_changed(self, fork: BranchEventHandler) -> None:
         """Store an unanswered INVITE's current branches in its dialog record, so that another
         worker can take the call over. The call's setup timeout is extended too.
         """
         dialog = fork.forwarding.dialog
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
-            store_setup_state(dialog, fork, self.pid)
+            store_pending_invite_state(dialog, fork, self.pid)
             if (
                 self.dialog_tracker.store.rules.replicated
                 and self.peers_may_have_unreplicated_calls()
             ):
                 _send_100_trying_now(fork)
 
-    def is_call_owned_by_other_worker_or_node(self, fork: BranchOwner) -> bool:
+    def is_call_owned_by_other_worker_or_node(self, fork: BranchEventHandler) -> bool:
         """Return True if another worker or node has taken over the unanswered INVITE that `fork`
         forwards.
         """
@@ -375,8 +379,9 @@ class CallTracker(DialogObserver):
         """Return True if a fork's ring timeout must not take effect now, because another cluster
         node may have seen the call answered or cancelled.
         """
-        return self.call_setup_takeover is not None and self.call_setup_takeover.delay_ring_timeout(
-            fork
+        return (
+            self.call_setup_takeover is not None
+            and self.call_setup_takeover.postpone_ring_timeout_until_487(fork)
         )
 
     def on_487_response(self, fork: Any, branch: Branch) -> bool:
@@ -388,7 +393,7 @@ class CallTracker(DialogObserver):
         return on_487_without_caller_cancel(fork, branch, self.peers_may_have_unreplicated_calls())
 
     def guess_cancel_targets_after_node_failure(
-        self, forwarding: ForwardingState
+        self, forwarding_state: ForwardingState
     ) -> list[tuple[Any, int]]:
         """Return the gateway branches to which to send a CANCEL whose INVITE is unknown here. An
         unreachable cluster peer may have forwarded that INVITE. The list is empty while all peers
@@ -397,7 +402,7 @@ class CallTracker(DialogObserver):
         if not self.peers_may_have_unreplicated_calls():
             return []
         return guess_branches_to_cancel(
-            self.dialog_tracker, self.toll_fraud_protected_addresses.gateways, forwarding
+            self.dialog_tracker, self.toll_fraud_protected_addresses.gateways, forwarding_state
         )
 
     def peers_may_have_unreplicated_calls(self) -> bool:
@@ -417,8 +422,11 @@ class CallTracker(DialogObserver):
             )
         )
 
-    def does_peer_node_receive_responses(
-        self, forwarding: ForwardingState, has_response: bool, unresponsive_branches: list[Branch]
+    def are_responses_routed_to_anycast_peer(
+        self,
+        forwarding_state: ForwardingState,
+        has_response: bool,
+        unresponsive_branches: list[Branch],
     ) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
 
@@ -429,7 +437,7 @@ class CallTracker(DialogObserver):
         - The other node has seen ringing on one of `unresponsive_branches`, the branches
           for which this node has received no response.
         """
-        dialog, store = forwarding.dialog, self.dialog_tracker.store
+        dialog, store = forwarding_state.dialog, self.dialog_tracker.store
         if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.is_anycast_cluster:
             return False
         payload = store.read_record(dialog.key)[0]
@@ -457,10 +465,10 @@ class CallTracker(DialogObserver):
         """
         dialog = self.dialog_tracker.find_dialog_created_by_invite(invite, invite.branch)
         if dialog is not None:
-            dialog.edit_record(mark_legs_lost_in_worker_crash)
+            dialog.modify_record(mark_legs_lost_in_worker_crash)
 
     def on_response(
-        self, fork: BranchOwner, status: int, message: Message | None, branch: Branch
+        self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch
     ) -> None:
         """Update the dialog from a response that is forwarded upstream.
 
@@ -500,7 +508,12 @@ class CallTracker(DialogObserver):
             _store_dialog_sdp(dialog, message.from_tag, message, forwarding.message)
 
     def _on_initial_response(
-        self, dialog: Dialog, fork: BranchOwner, branch: Branch, message: Message, contact: bytes
+        self,
+        dialog: Dialog,
+        fork: BranchEventHandler,
+        branch: Branch,
+        message: Message,
+        contact: bytes,
     ) -> None:
         """Update the dialog record from a 1xx or 2xx to the initial INVITE. `contact` is the
         callee's Contact if it was rewritten, and otherwise empty.
@@ -512,7 +525,7 @@ class CallTracker(DialogObserver):
         socket = listener.hostport_with_uri_params
         flags = (
             LEG_FLAG_CALLEE_IS_EXTERNAL
-            if is_gateway_or_retargeted_uri(forwarding, branch.target)
+            if is_gateway_or_rewritten_request_uri(forwarding, branch.target)
             else 0
         )
         if message.status < 200:
@@ -536,7 +549,7 @@ class CallTracker(DialogObserver):
                 )
             if self.stores_sdp:
                 flags |= LEG_FLAG_STORE_SDP
-            remove_setup_state_on_next_write(dialog)
+            remove_pending_invite_on_next_write(dialog)
             dialog.on_answer(
                 message,
                 socket,
@@ -562,27 +575,29 @@ class CallTracker(DialogObserver):
             self.bridged_calls.end_other_leg(dialog)
 
     def _apply_target_refresh(
-        self, forwarding: ForwardingState, contact: bytes, real_address: bytes
+        self, forwarding_state: ForwardingState, contact: bytes, nat_address: bytes
     ) -> None:
         """Store both parties' new Contacts in the dialog record after a 2xx to a re-INVITE or
-        UPDATE (a target refresh). `contact` and `real_address` are those of the responder.
+        UPDATE (a target refresh). `contact` and `nat_address` are those of the responder.
         """
-        dialog = forwarding.dialog
+        dialog = forwarding_state.dialog
         if dialog is None:
             return
-        sender_contact = remote_target(forwarding.message)
-        sender_address = sender_real_address(sender_contact, forwarding.message, forwarding.source)
+        sender_contact = remote_target(forwarding_state.message)
+        sender_address = sender_nat_address(
+            sender_contact, forwarding_state.message, forwarding_state.source
+        )
         sender_contact = (
             contact_uri_set_by_policy(
-                forwarding.pending_header_changes, self.worker.server_identity
+                forwarding_state.pending_header_changes, self.worker.server_identity
             )
             or sender_contact
         )
-        dialog.on_target_refresh(sender_contact, sender_address, contact, real_address)
+        dialog.on_target_refresh(sender_contact, sender_address, contact, nat_address)
         if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
             self.bridged_calls.on_target_refresh(dialog, sender_contact, sender_address)
 
-    def on_fork_succeeded(self, fork: BranchOwner) -> None:
+    def on_fork_succeeded(self, fork: BranchEventHandler) -> None:
         """Remember in `fork` which dialog it belongs to, after the first 2xx to its INVITE.
 
         Only the dialog's key and ID are kept, so that the `Dialog` object can be freed. They are
@@ -592,7 +607,7 @@ class CallTracker(DialogObserver):
         if dialog is not None and dialog.callee_leg_offset < 0:
             fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
 
-    def reload_dialog(self, fork: BranchOwner) -> Dialog | None:
+    def reload_dialog(self, fork: BranchEventHandler) -> Dialog | None:
         """Look up a fork's dialog again when another 2xx to its INVITE arrives. Return None if the
         dialog record is gone.
         """
@@ -602,7 +617,7 @@ class CallTracker(DialogObserver):
         dialog.cancelled = fork.cancelled
         return dialog
 
-    def on_fork_failed(self, fork: BranchOwner, best_branch: Branch | None) -> None:
+    def on_all_branches_failed(self, fork: BranchEventHandler, best_branch: Branch | None) -> None:
         """Update the dialog record after all branches of an initial INVITE or a BYE have failed.
         `best_branch` is the one with the best failure response.
         """
@@ -612,21 +627,23 @@ class CallTracker(DialogObserver):
             return
         if dialog.callee_leg_offset < 0:
             if (
-                dialog.staged_extension_fields is None
+                dialog.staged_optional_fields is None
                 and best_branch is not None
                 and not fork.cancelled
             ):
-                dialog.staged_extension_fields = record_branch_failure(forwarding, best_branch)
+                dialog.staged_optional_fields = record_branch_failure(forwarding, best_branch)
             # If this worker crashes before it forwards the failure, the callee retransmits it with
             # the shifted CSeq, which only the setup state can translate.
             if not fork.original_cseq:
-                remove_setup_state_on_next_write(dialog)
+                remove_pending_invite_on_next_write(dialog)
             end_dialog_with_final_response(dialog, fork)
         elif forwarding.message.method == "BYE" and best_branch is not None:
             status = 408 if best_branch.response is None else best_branch.status
             self.on_bye_response(dialog, forwarding.message.cseq, status)
 
-    def on_branch_ended(self, fork: BranchOwner, branch: Branch, message: Message | None) -> None:
+    def on_branch_ended(
+        self, fork: BranchEventHandler, branch: Branch, message: Message | None
+    ) -> None:
         """End the early dialog of a rejected or cancelled branch while the fork continues.
 
         BLF and call pickup depend on this.
@@ -634,7 +651,7 @@ class CallTracker(DialogObserver):
         dialog = fork.forwarding.dialog
         if dialog is None or dialog.callee_leg_offset >= 0:
             return
-        store_setup_state(dialog, fork, self.pid)
+        store_pending_invite_state(dialog, fork, self.pid)
         if not dialog.encoded_record[LEG_COUNT_OFFSET]:
             return
         store = dialog.store
@@ -650,46 +667,50 @@ class CallTracker(DialogObserver):
                 return
         tag = EMPTY_BYTES if message is None else message.to_tag
         phone, now_ms = branch_contact_and_destination(branch), store.wall_ms
-        dialog.edit_record(
+        dialog.modify_record(
             partial(end_early_dialogs_of_callee, tag=tag, phone=phone, now_ms=now_ms)
         )
 
     # -- stateless forwarding ---------------------------------------------------------------------
 
-    def before_stateless_request(self, forwarding: ForwardingState) -> bool:
+    def before_stateless_forwarding(self, forwarding_state: ForwardingState) -> bool:
         """Apply dialog tracking to an ACK or CANCEL that is about to be forwarded statelessly.
         Return False if it must not be forwarded because this server is itself the callee, as for a
         parked call.
         """
-        dialog = self.find_dialog(forwarding)
+        dialog = self.find_dialog(forwarding_state)
         if dialog is not None and dialog.callee_leg_offset >= 0:
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-                if self.bridged_calls.consume_ack_or_cancel(forwarding, dialog):
+                if self.bridged_calls.consume_ack_or_cancel(forwarding_state, dialog):
                     return False
-                if self.bridged_calls.bridge_ack_or_cancel(forwarding, dialog):
+                if self.bridged_calls.bridge_ack_or_cancel(forwarding_state, dialog):
                     return True
-            translate_in_dialog_request_cseq(forwarding, dialog)
+            translate_in_dialog_request_cseq(forwarding_state, dialog)
         return True
 
-    def on_ack_sent(self, forwarding: ForwardingState) -> None:
+    def on_ack_sent(self, forwarding_state: ForwardingState) -> None:
         """Record a forwarded ACK in its dialog.
 
         An ACK that carries this server's Route entry is known to acknowledge a 2xx. The ACK for a
         failure response cannot have that entry, because it repeats the Route headers of the INVITE.
         """
-        dialog = forwarding.dialog
+        dialog = forwarding_state.dialog
         if dialog is None:
             return
-        dialog.on_ack(len(forwarding.dialog_id) > 0)
+        dialog.on_ack(len(forwarding_state.dialog_id) > 0)
         # SDP answer
         if (
             get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAGS_NEEDING_STORED_SDP
-            and forwarding.message.body
+            and forwarding_state.message.body
         ):
             if dialog.from_caller:
-                _store_dialog_sdp(dialog, forwarding.message.to_tag, forwarding.message, None)
+                _store_dialog_sdp(
+                    dialog, forwarding_state.message.to_tag, forwarding_state.message, None
+                )
             else:
-                _store_dialog_sdp(dialog, forwarding.message.from_tag, None, forwarding.message)
+                _store_dialog_sdp(
+                    dialog, forwarding_state.message.from_tag, None, forwarding_state.message
+                )
 
     def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
         """Restore the original CSeq, Call-ID and tags in a response that is forwarded without a
@@ -724,29 +745,32 @@ class CallTracker(DialogObserver):
 
     # -- policy functions -------------------------------------------------------------------------
 
-    def validate_in_dialog_request(self, forwarding: ForwardingState) -> Validity:
+    def validate_in_dialog_request(self, forwarding_state: ForwardingState) -> Validity:
         """Check the CSeq, Request-URI and Route of an in-dialog request against its dialog record,
         and return the result as a `Validity`.
         """
-        dialog = self.find_dialog(forwarding)
-        if dialog is None or not forwarding.message.to_tag:
+        dialog = self.find_dialog(forwarding_state)
+        if dialog is None or not forwarding_state.message.to_tag:
             return Validity.NO_DIALOG
         return validate_in_dialog_request(
-            dialog, forwarding.message, forwarding.request_uri, forwarding.get_remaining_routes()
+            dialog,
+            forwarding_state.message,
+            forwarding_state.request_uri,
+            forwarding_state.get_remaining_routes(),
         )
 
-    def restore_route_from_dialog(self, forwarding: ForwardingState) -> bool:
+    def restore_route_from_dialog(self, forwarding_state: ForwardingState) -> bool:
         """Set a request's Request-URI and Route from its dialog; return False if there is none."""
-        dialog = self.find_dialog(forwarding)
-        if dialog is None or not forwarding.message.to_tag:
+        dialog = self.find_dialog(forwarding_state)
+        if dialog is None or not forwarding_state.message.to_tag:
             return False
         target, routes = remote_target_and_route_set(dialog)
         if not target:
             return False
-        forwarding.request_uri = target
-        forwarding.remaining_routes = routes
-        forwarding.drops_last_route_value = True  # the existing Route headers are replaced
-        forwarding.loop_hash = -1
+        forwarding_state.request_uri = target
+        forwarding_state.remaining_routes = routes
+        forwarding_state.drops_last_route_value = True  # the existing Route headers are replaced
+        forwarding_state.loop_hash = -1
         return True
 
 
@@ -765,21 +789,21 @@ def _with_dialog_options(
     Return None if that changes nothing.
     """
     draft = bytearray(
-        copy_with_dialog_string(record, SHARING_TAG_INDEX, sharing_tag) if sharing_tag else record
+        replace_dialog_field(record, SHARING_TAG_INDEX, sharing_tag) if sharing_tag else record
     )
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | flags)
     put_u32(draft, LIFETIME_S_OFFSET, lifetime_s or get_u32(record, LIFETIME_S_OFFSET))
     return None if draft == record else draft
 
 
-def _caller_identity_dialog_flags(forwarding: ForwardingState) -> int:
+def _caller_identity_dialog_flags(forwarding_state: ForwardingState) -> int:
     """Return the dialog record flag that describes an INVITE's From header.
 
     The result is `FLAG_CALLER_AUTHENTICATED` if From names the authenticated user,
     `FLAG_CALLER_ANONYMOUS` if From is anonymous, and otherwise 0.
     """
-    uri = forwarding.message.from_uri
-    if user_at_host(uri) == forwarding.authenticated_caller:
+    uri = forwarding_state.message.from_uri
+    if user_at_host(uri) == forwarding_state.authenticated_caller:
         return FLAG_CALLER_AUTHENTICATED
     return FLAG_CALLER_ANONYMOUS if is_anonymous_uri(parse_uri(uri)) else 0
 
@@ -797,8 +821,8 @@ def _store_dialog_sdp(
     dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None
 ) -> None:
     """Store the caller's and callee's SDP in the dialog, for server-generated re-INVITEs."""
-    caller_sdp = b"" if caller is None else storable_sdp(caller)
-    callee_sdp = b"" if callee is None else storable_sdp(callee)
+    caller_sdp = b"" if caller is None else extract_sdp_to_store(caller)
+    callee_sdp = b"" if callee is None else extract_sdp_to_store(callee)
 
     def edit(record: DialogRecord) -> bool:
         leg = record.find_callee(tag)
@@ -808,4 +832,4 @@ def _store_dialog_sdp(
         leg.sdp = callee_sdp or leg.sdp
         return True
 
-    dialog.edit_record(edit)
+    dialog.modify_record(edit)

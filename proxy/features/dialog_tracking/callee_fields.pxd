@@ -2,7 +2,7 @@ cimport cython
 from proxy.core.reject_reasons cimport gateway_cdr_fields
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
-from proxy.features.toll_fraud.protected cimport ProtectedAddresses
+from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
@@ -11,14 +11,17 @@ from proxy.sip.uri cimport parse_uri
 cdef bytes EMPTY_BYTES
 
 cpdef set_callee_cdr_fields(
-    Dialog dialog, ProtectedAddresses protected, ForwardingState forwarding, Target target,
+    Dialog dialog, GatewayAndTrustedAddresses trusted_addresses, ForwardingState forwarding_state,
+    Target target,
     Address callee_address,
     int flags,
 )
 @cython.locals(uri=bytes, domains=Domains)
-cdef bint _to_uri_matches_aor(ForwardingState forwarding, bytes aor) except -1
+cdef bint _to_uri_matches_aor(ForwardingState forwarding_state, bytes aor) except -1
 @cython.locals(tried=list)
 cdef bint _is_gateway_already_stored(
-    Dialog dialog, ForwardingState forwarding, Target target
+    Dialog dialog, ForwardingState forwarding_state, Target target
 ) except -1
-cpdef bint is_gateway_or_retargeted_uri(ForwardingState forwarding, Target target) except -1
+cpdef bint is_gateway_or_rewritten_request_uri(
+    ForwardingState forwarding_state, Target target
+) except -1

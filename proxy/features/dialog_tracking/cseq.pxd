@@ -13,12 +13,12 @@ from proxy.sip.message cimport Message, parse
 cdef int CSEQ
 
 @cython.locals(message=Message, cseq="unsigned int", changes=HeaderChanges)
-cpdef translate_in_dialog_request_cseq(ForwardingState forwarding, Dialog dialog)
-cpdef restore_refer_event_id(ForwardingState forwarding, Dialog dialog)
+cpdef translate_in_dialog_request_cseq(ForwardingState forwarding_state, Dialog dialog)
+cpdef restore_refer_event_id(ForwardingState forwarding_state, Dialog dialog)
 @cython.locals(dialog=Dialog, cseq="unsigned int")
 cpdef Message restore_response_cseq(DialogTracker tracker, Message response)
 @cython.locals(leg=Py_ssize_t, draft=bytearray)
 cpdef bytearray _dialog_record_with_cseq_offset(
     bytes tag, unsigned int received_cseq, unsigned int sent_cseq, bytes record)
 @cython.locals(record=bytes)
-cdef _store_cseq_offset_from_route(ForwardingState forwarding, Dialog dialog)
+cdef _store_cseq_offset_from_route(ForwardingState forwarding_state, Dialog dialog)

@@ -31,7 +31,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message
-from proxy.sip.references import METHODS_REFERRING_TO_OWN_REQUEST, shift_cseq_references
+from proxy.sip.references import METHODS_REFERRING_TO_OWN_REQUEST, renumber_cseq_in_rack_and_event
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u32
@@ -39,20 +39,20 @@ if not cython.compiled:
 _BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the number of pings in several hours
 
 
-def translate_in_dialog_request_cseq(forwarding: ForwardingState, dialog: Dialog) -> None:
+def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
     """Translate an in-dialog request's CSeq to the number that its receiver expects. The two differ
     once this server has sent requests of its own in the dialog.
     """
-    message = forwarding.message
-    if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in forwarding.flow_tokens:
-        _store_cseq_offset_from_route(forwarding, dialog)
+    message = forwarding_state.message
+    if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in forwarding_state.flow_tokens:
+        _store_cseq_offset_from_route(forwarding_state, dialog)
     cseq = forwarded_cseq(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
     )
-    if cseq == message.cseq or forwarding.original_cseq:
+    if cseq == message.cseq or forwarding_state.original_cseq:
         return
-    forwarding.original_cseq = message.cseq
-    changes = forwarding.header_changes()
+    forwarding_state.original_cseq = message.cseq
+    changes = forwarding_state.header_changes()
     changes.set_line_value(
         message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode())
     )
@@ -60,11 +60,11 @@ def translate_in_dialog_request_cseq(forwarding: ForwardingState, dialog: Dialog
         map_cseq = partial(
             forwarded_cseq, dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
         )
-        for index, value in shift_cseq_references(message, map_cseq).items():
+        for index, value in renumber_cseq_in_rack_and_event(message, map_cseq).items():
             changes.set_line_value(index, value)
 
 
-def _store_cseq_offset_from_route(forwarding: ForwardingState, dialog: Dialog) -> None:
+def _store_cseq_offset_from_route(forwarding_state: ForwardingState, dialog: Dialog) -> None:
     """Copy the CSeq offset from this server's Route entry into a dialog record that lacks it.
 
     The offset is missing if the 2xx was forwarded by a node that did not have the record, as in a
@@ -74,24 +74,29 @@ def _store_cseq_offset_from_route(forwarding: ForwardingState, dialog: Dialog) -
     if not get_u32(record, dialog.callee_leg_offset + LEG_OWN_CSEQ_TO_CALLEE_OFFSET):
         received, shift = (
             get_u32(record, INVITE_CSEQ_OFFSET),
-            read_cseq_offset(forwarding.flow_tokens),
+            read_cseq_offset(forwarding_state.flow_tokens),
         )
         if shift and received + shift <= MAX_CSEQ:
             store_cseq_offset_of_initial_invite(
-                dialog, forwarding.message.to_tag, received, received + shift
+                dialog, forwarding_state.message.to_tag, received, received + shift
             )
 
 
-def add_safety_margin_to_bye_cseq(forwarding: ForwardingState, dialog: Dialog) -> None:
+def add_safety_margin_to_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog) -> None:
     """Increase a BYE's CSeq by a safety margin if the dialog's CSeq offset may be out of date.
 
     A cluster node that is now unreachable may have sent requests of its own in the dialog. A CSeq
     that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
     """
-    if dialog.commit_stamp == NOT_YET_REPLICATED_SENTINEL or dialog.store.is_split_brain():
-        cseq = outgoing_cseq(forwarding) if forwarding.original_cseq else forwarding.message.cseq
+    if dialog.cas_token == NOT_YET_REPLICATED_SENTINEL or dialog.store.is_split_brain():
+        cseq = (
+            outgoing_cseq(forwarding_state)
+            if forwarding_state.original_cseq
+            else forwarding_state.message.cseq
+        )
         increase_cseq(
-            forwarding, min(cseq + _BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - forwarding.message.cseq
+            forwarding_state,
+            min(cseq + _BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - forwarding_state.message.cseq,
         )
 
 
@@ -126,7 +131,7 @@ def _dialog_record_with_cseq_offset(
     return draft
 
 
-def restore_refer_event_id(forwarding: ForwardingState, dialog: Dialog) -> None:
+def restore_refer_event_id(forwarding_state: ForwardingState, dialog: Dialog) -> None:
     """Translate the `id` in the Event header of a NOTIFY back to the REFER's original CSeq.
 
     This is needed if the REFER was forwarded with another CSeq. `dialog` is the dialog as matched
@@ -135,8 +140,8 @@ def restore_refer_event_id(forwarding: ForwardingState, dialog: Dialog) -> None:
     map_cseq = partial(
         original_cseq, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller
     )
-    for index, value in shift_cseq_references(forwarding.message, map_cseq).items():
-        forwarding.header_changes().set_line_value(index, value)
+    for index, value in renumber_cseq_in_rack_and_event(forwarding_state.message, map_cseq).items():
+        forwarding_state.header_changes().set_line_value(index, value)
 
 
 def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:

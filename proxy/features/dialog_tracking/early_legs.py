@@ -43,7 +43,7 @@ def mark_legs_lost_in_worker_crash(record: DialogRecord) -> bool:
     """Set `LEG_FLAG_LOST_IN_CRASH` on all callee legs of a dialog record, because the worker that
     had their transactions has crashed.
 
-    Always return True, which tells `Dialog.edit_record` to store the change.
+    Always return True, which tells `Dialog.modify_record` to store the change.
     """
     for leg in record.callees:
         leg.flags |= LEG_FLAG_LOST_IN_CRASH

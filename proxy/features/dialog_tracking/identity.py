@@ -12,7 +12,7 @@ from typing import Final
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_trusted
-from proxy.dialog.bridge import CallPartyReference, read_extension_field
+from proxy.dialog.bridge import CallPartyReference, read_optional_field
 from proxy.dialog.dialog import Dialog
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.message import Message
@@ -23,17 +23,17 @@ _MAX_STORED_CALLEE_TAG_BYTES: Final = 64  # how much of a callee's tag is used a
 _PRIVACY_ID: Final = b"Privacy: id\r\n"
 
 
-def store_caller_id_headers(forwarding: ForwardingState) -> None:
+def store_caller_id_headers(forwarding_state: ForwardingState) -> None:
     """Store the caller ID headers of an initial INVITE in its dialog record, including the policy's
     changes to them.
 
     An asserted identity from an untrusted source is not stored (RFC 3325 §5).
     """
-    message, dialog = forwarding.message, forwarding.dialog
+    message, dialog = forwarding_state.message, forwarding_state.dialog
     if dialog is None:
         return
-    changes = forwarding.pending_header_changes or HeaderChanges(message)
-    is_source_trusted = is_trusted(forwarding.worker, forwarding.source)
+    changes = forwarding_state.pending_header_changes or HeaderChanges(message)
+    is_source_trusted = is_trusted(forwarding_state.worker, forwarding_state.source)
     lines = _privacy_header_if_requested(changes)
     for name in (*IDENTITY_HEADERS, b"Diversion", b"History-Info"):
         untrusted = [] if is_source_trusted or name not in IDENTITY_HEADERS else message.named(name)
@@ -59,7 +59,7 @@ def stored_caller_id_headers(dialog: Dialog, party: CallPartyReference) -> bytes
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
     stored = dict(
         decode_pairs(
-            read_extension_field(dialog.encoded_record, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS)
+            read_optional_field(dialog.encoded_record, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS)
         )
     )
     return stored.get(
@@ -93,7 +93,7 @@ def _privacy_header_if_requested(changes: HeaderChanges) -> bytes:
 def _store_caller_id_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
     def update(payload: bytes) -> dict[bytes, bytes]:
         stored = dict(
-            decode_pairs(read_extension_field(payload, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS))
+            decode_pairs(read_optional_field(payload, _DIALOG_FIELD_FOR_CALLER_ID_HEADERS))
         )
         if stored.get(name, b"") == lines:
             return {}
@@ -101,4 +101,4 @@ def _store_caller_id_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
             _DIALOG_FIELD_FOR_CALLER_ID_HEADERS: encode_pairs([*(stored | {name: lines}).items()])
         }
 
-    dialog.update_extensions(update)
+    dialog.update_optional_fields(update)

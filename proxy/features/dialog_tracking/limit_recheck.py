@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
-from proxy.dialog.fields import has_profile
+from proxy.dialog.fields import is_in_dialog_profile
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replication_wait import RecentlySeenMessages
@@ -27,7 +27,7 @@ _MIN_CALL_LIMIT_RECHECK_INTERVAL_S: Final = 0.1
 _MAX_CALLS_PINGED_PER_RECHECK: Final = 100
 
 
-class SplitBrainCallLimitCheck:
+class SplitBrainCallProber:
     """Rechecks a concurrent call limit that is reached during a split brain. It pings the counted
     calls to find those that have ended. Each worker has one instance.
     """
@@ -38,19 +38,21 @@ class SplitBrainCallLimitCheck:
         self.delayed_invites = RecentlySeenMessages()
         self.next_check_at = 0.0
 
-    def on_limit_reached(self, request: ProxyRequest, name: bytes, value: bytes) -> None:
+    def on_limit_reached(
+        self, request: ProxyRequest, profile_name: bytes, profile_value: bytes
+    ) -> None:
         """Recheck a concurrent call limit that the INVITE `request` has reached during a split
         brain.
 
         Some of the counted calls may have ended through the unreachable peer, so all calls in the
-        dialog profile `name` with the value `value` are pinged. The INVITE is dropped meanwhile,
-        and its retransmission is checked against the corrected count.
+        dialog profile `profile_name` with the value `profile_value` are pinged. The INVITE is
+        dropped meanwhile, and its retransmission is checked against the corrected count.
 
         Nothing happens outside a split brain. A gateway's call limit is not rechecked, because the
         call can use the next gateway.
         """
         if (
-            name in BUILTIN_PROFILES
+            profile_name in BUILTIN_PROFILES
             or not self.dialog_store.is_split_brain()
             or not _will_caller_retransmit(request)
         ):
@@ -63,7 +65,7 @@ class SplitBrainCallLimitCheck:
         worker.counters.add(REQUESTS_DROPPED, 1)
         if worker.now >= self.next_check_at:
             self.next_check_at = worker.now + _MIN_CALL_LIMIT_RECHECK_INTERVAL_S
-            for key in self._dialog_keys_in_profile(name, value):
+            for key in self._dialog_keys_in_profile(profile_name, profile_value):
                 self.call_tracker.bridged_calls.notify_owning_worker(key)
 
     def _dialog_keys_in_profile(self, name: bytes, value: bytes) -> set[bytes]:
@@ -73,8 +75,8 @@ class SplitBrainCallLimitCheck:
         return {
             key
             for key_hash in hashes[:_MAX_CALLS_PINGED_PER_RECHECK]
-            for key, record, _ in self.dialog_store.table.bucket_records(key_hash)
-            if is_record_well_formed(record) and has_profile(record, name, value)
+            for key, record, _ in self.dialog_store.table.records_in_hash_bucket(key_hash)
+            if is_record_well_formed(record) and is_in_dialog_profile(record, name, value)
         }
 
 

@@ -10,8 +10,8 @@ from proxy.core.runner import StrOrBytes
 from proxy.dialog.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.rules import parse_dialog_flag_letters
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallLimitCheck
-from proxy.sip.grammar import as_bytes, as_text
+from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallProber
+from proxy.sip.grammar import as_bytes, ensure_str
 
 
 def require_call_tracker(worker: WorkerContext) -> CallTracker:
@@ -34,7 +34,7 @@ def track_call(
     cluster = calls.dialog_tracker.store.cluster
     sharing_tag = as_bytes(sharing_tag)
     if sharing_tag and cluster is not None and not cluster.has_sharing_tag(sharing_tag):
-        raise ValueError(f"[cluster] tags has no {as_text(sharing_tag)}")
+        raise ValueError(f"[cluster] tags has no {ensure_str(sharing_tag)}")
     request.record_route()
     bits = parse_dialog_flag_letters(flags) if flags else 0
     if not calls.create_dialog(forwarding, bits, timeout, sharing_tag):
@@ -67,7 +67,7 @@ def add_to_profile(
         has_joined: bool = dialog.join_profile(as_bytes(name), as_bytes(value), limit or 0)
         if has_joined:
             return True
-        limit_check = request.worker.features.get(SplitBrainCallLimitCheck)
+        limit_check = request.worker.features.get(SplitBrainCallProber)
         if limit_check is not None and limit:
             limit_check.on_limit_reached(request, as_bytes(name), as_bytes(value))
     request.rejected_by = REJECTED_BY_CALL_LIMIT + as_bytes(name)

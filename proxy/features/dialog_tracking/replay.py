@@ -20,22 +20,22 @@ from typing import Final
 from proxy.core.branch import Branch, group_by_q
 from proxy.core.branch_states import CALLING, FINAL_RESPONSE_RECEIVED, PROCEEDING
 from proxy.core.cseq import increase_cseq
-from proxy.core.default_target import default_target
+from proxy.core.default_target import find_default_target
 from proxy.core.fork import Fork
-from proxy.core.hooks import get_topology_filter
-from proxy.core.privacy import identity_removal_edits
+from proxy.core.hooks import get_topology_hiding_hooks
+from proxy.core.privacy import edits_to_remove_asserted_identity
 from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.ring_timeout import (
-    ring_timeout_needs_callee_487,
+    must_wait_for_487_at_ring_timeout,
     ringing_branches,
 )
 from proxy.features.dialog_tracking.setup_state import (
     CallSetupState,
     StoredBranch,
-    copy_target_uri_and_path,
+    restore_target_uri_and_path,
 )
 from proxy.registrar.lookup import Target
 from proxy.sip.message import parse
@@ -50,7 +50,7 @@ MIN_RESPONSE_TIMEOUT_S: Final = 1.5
 _MAX_DEFERRED_MESSAGES: Final = 16  # further ones are dropped, and their senders retransmit them
 
 
-class TakenOverInviteReplay(TimerOwner):
+class InviteRecoveryAfterTakeover(TimerOwner):
     """The rerun of the policy for an unanswered INVITE that was taken over from another worker.
 
     It lasts until the INVITE's stored branches are restored. `on_finished` is then called, before
@@ -85,7 +85,7 @@ class TakenOverInviteReplay(TimerOwner):
         request.is_resumed_after_takeover = True
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
-    def defer_message(self, process_message: Callable[[], None]) -> None:
+    def defer_until_branches_restored(self, process_message: Callable[[], None]) -> None:
         """Postpone a response or CANCEL until the transactions of a taken-over call have been
         restored. The callback `process_message` then handles it.
         """
@@ -119,7 +119,7 @@ class TakenOverInviteReplay(TimerOwner):
             branch.callback_instead_of_resending is not None for branch in fork.branches
         )
 
-    # -- the core's `InviteRecovery` interface
+    # -- the core's `InviteCrashRecovery` interface
     # -------------------------------------------------
 
     def peek_next_branch_to_restore(self) -> StoredBranch:
@@ -134,7 +134,7 @@ class TakenOverInviteReplay(TimerOwner):
         """
         self.cancel_reason = reason
 
-    def restore_branches_instead_of_forwarding(self, targets: list[Target] | None) -> None:
+    def restore_saved_branches(self, targets: list[Target] | None) -> None:
         """Carry out a policy's `relay()` call for an INVITE that was taken over from another
         worker.
 
@@ -145,7 +145,7 @@ class TakenOverInviteReplay(TimerOwner):
         request, fork = self.request, self.request.fork
         assert fork is not None
         if targets is None:
-            targets = [default_target(request.forwarding, request.has_own_route)]
+            targets = [find_default_target(request.forwarding, request.has_own_route)]
         stored = self.branch_groups_to_restore.pop(0)
         matches = [_find_target(targets, item) for item in stored]
         for item, target in zip(stored, matches, strict=True):
@@ -166,15 +166,16 @@ class TakenOverInviteReplay(TimerOwner):
         self.may_send_invite = False  # a new INVITE would lack the policy's changes
         if request.fork is None:
             forwarding.adds_record_route = True
-            topology = get_topology_filter(request.worker)
+            topology = get_topology_hiding_hooks(request.worker)
             forwarding.topology_hiding_state = (
-                forwarding.topology_hiding_state or topology.hiding_state_of_invite(request.message)
+                forwarding.topology_hiding_state
+                or topology.find_hiding_state_of_invite(request.message)
             )
             if not request.ensure_transaction() or not request.create_fork():
                 return
         fork = request.fork
         assert fork is not None
-        request.ensure_relay_outcome()
+        request.get_or_create_relay_future()
         for stored in self.branch_groups_to_restore:
             if not fork.open_branch_count:
                 request.branch_count_before_last_relay = len(fork.branches)
@@ -216,7 +217,7 @@ class TakenOverInviteReplay(TimerOwner):
         """
         store = self.dialog.store
         is_due = 0 < deadline_ms <= store.wall_ms + RING_TIMEOUT_TOLERANCE_MS
-        return is_due and ring_timeout_needs_callee_487(self.dialog)
+        return is_due and must_wait_for_487_at_ring_timeout(self.dialog)
 
     def _may_have_stopped_ringing(self, branch: Branch) -> bool:
         """Return True if a branch is stored as ringing, but its callee may already have sent a
@@ -231,7 +232,7 @@ class TakenOverInviteReplay(TimerOwner):
             store.wall_ms
         )
         return self._needs_487_to_confirm_timeout(branch.final_response_deadline_ms) or (
-            is_outdated and ring_timeout_needs_callee_487(self.dialog)
+            is_outdated and must_wait_for_487_at_ring_timeout(self.dialog)
         )
 
     def _restore_branch(self, fork: Fork, stored_branch: StoredBranch, target: Target) -> None:
@@ -303,7 +304,7 @@ def _restore_branch_failure(fork: Fork, branch: Branch, stored_branch: StoredBra
     branch.failure_response = stored_branch.failure_response
     if stored_branch.failure_response:
         response = branch.response = parse(stored_branch.failure_response)
-        branch.response_header_edits = identity_removal_edits(
+        branch.response_header_edits = edits_to_remove_asserted_identity(
             fork.worker, response, fork.server_transaction.address
         )
         branch.forwarded_response = build_forwarded_response(response, branch.response_header_edits)
@@ -313,7 +314,7 @@ def _find_target(targets: list[Target], stored_branch: StoredBranch) -> Target |
     """Return the target in `targets` to which a stored branch was sent; None if there is none."""
     stored_target = stored_branch.target
     if stored_branch.gateway and len(targets) == 1 and not targets[0].methods:
-        copy_target_uri_and_path(targets[0], stored_target)
+        restore_target_uri_and_path(targets[0], stored_target)
         return targets[0]
     for target in targets:
         for flow in _outbound_flow_targets(target):

@@ -25,7 +25,7 @@ from proxy.transaction.timers import TimerOwner
 _WAIT_FOR_487_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RFC 3261 §17.2.1)
 
 
-def ring_timeout_needs_callee_487(dialog: Dialog) -> bool:
+def must_wait_for_487_at_ring_timeout(dialog: Dialog) -> bool:
     """Return True if a ring timeout may take effect only after the callee has responded 487 to our
     CANCEL.
 
@@ -51,7 +51,7 @@ def ringing_branches(fork: Fork) -> list[Branch]:
     ]
 
 
-class StillRingingCheckAtTimeout(TimerOwner):
+class RingTimeoutVerifier(TimerOwner):
     """A check that no callee has answered through an unreachable cluster peer by the time of the
     ring timeout.
 
@@ -73,7 +73,7 @@ class StillRingingCheckAtTimeout(TimerOwner):
         for the 487 responses.
         """
         self.fork.worker.transaction_layer.timers.start(now, _WAIT_FOR_487_TIMEOUT_S, self, 0)
-        self.fork.expire_open_branches(now, True)
+        self.fork.time_out_pending_branches(now, True)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Stop waiting for the callees' 487 responses.
@@ -89,9 +89,9 @@ class StillRingingCheckAtTimeout(TimerOwner):
         if fork.final_status or fork.cancelled or not unconfirmed:
             return
         if self.should_leave_call_to_peer(any(map(self._has_responded_to_cancel, unconfirmed))):
-            fork.drop_silently()
+            fork.discard_without_sending()
         else:
-            fork.expire_open_branches(now, False)
+            fork.time_out_pending_branches(now, False)
 
     def _has_responded_to_cancel(self, branch: Branch) -> bool:
         cancel = self.fork.worker.transaction_layer.find_client_transaction(

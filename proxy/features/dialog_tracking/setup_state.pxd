@@ -6,7 +6,7 @@ from proxy.core.reject_reasons cimport gateway_cdr_fields
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.fields cimport read_extension_field_value
+from proxy.dialog.fields cimport read_optional_field_value
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.sip.address cimport Address
@@ -20,13 +20,13 @@ cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE, LISTENER_ID_FOR_OWN_REQUESTS
 cdef bytearray _encode_buffer
 
 @cython.locals(request=ServerRequest, encoded=bytes, last_branch=Branch)
-cpdef store_setup_state(Dialog dialog, Fork fork, unsigned int pid)
-cpdef remove_setup_state_on_next_write(Dialog dialog)
+cpdef store_pending_invite_state(Dialog dialog, Fork fork, unsigned int worker_pid)
+cpdef remove_pending_invite_on_next_write(Dialog dialog)
 @cython.locals(server=Transaction, p="unsigned char *", text=bytes)
 cpdef end_dialog_with_final_response(Dialog dialog, Fork fork)
-cpdef copy_target_uri_and_path(Target target, Target stored)
+cpdef restore_target_uri_and_path(Target target, Target stored_target)
 @cython.locals(
-    p="unsigned char *", offset=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes
+    p="unsigned char *", offset=Py_ssize_t, call_party=Py_ssize_t, branch=Branch, text=bytes
 )
 cdef bytes _encode_setup_state(ServerRequest request, Fork fork, unsigned int pid)
 @cython.locals(target=Target, destination=Address, offset=Py_ssize_t, fits=bint)
@@ -35,7 +35,7 @@ cdef Py_ssize_t _put_branch(
 @cython.locals(size=Py_ssize_t)
 cdef Py_ssize_t _put_string(unsigned char *buffer, Py_ssize_t offset, bytes text) except -1
 @cython.locals(tried=tuple)
-cdef bytes _gateway_name(ForwardingState forwarding, Target target)
+cdef bytes _gateway_name(ForwardingState forwarding_state, Target target)
 @cython.locals(offset=Py_ssize_t, size=Py_ssize_t)
 cdef list _split_blocks(bytes encoded)
 cdef list _read_strings(bytes block, Py_ssize_t offset, int count)

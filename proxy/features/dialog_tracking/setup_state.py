@@ -31,7 +31,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import read_extension_field_value
+from proxy.dialog.fields import read_optional_field_value
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE, FLAGS_OFFSET
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address, address_from_sockaddr
@@ -41,7 +41,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.sip.bytes_builder import put_bytes
 
-_SETUP_STATE_EXTENSION_NAME = b"branches"  # the name of the dialog record's extension field
+_SETUP_STATE_EXTENSION_NAME = b"branches"  # the name of the dialog record's optional field
 _MAX_SETUP_STATE_BYTES = 16_384  # a call with a larger state is not resumed
 _FINAL_RESPONSE_EXTENSION_NAME = b"response"
 _MAX_FINAL_RESPONSE_BYTES = 4_096
@@ -89,12 +89,12 @@ class CallSetupState:
         self.branches = [StoredBranch(block) for block in branches]
 
 
-def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
+def store_pending_invite_state(dialog: Dialog, fork: Any, worker_pid: int) -> None:
     """Store an unanswered INVITE and its branches in the dialog record, so that another worker can
     take the call over.
 
-    Nothing is written if they are unchanged. `pid` is this worker's PID, which is stored as the
-    call's owner.
+    Nothing is written if they are unchanged. `worker_pid` is this worker's PID, which is stored as
+    the call's owner.
 
     The CDR fields of the gateway that was tried last are stored too. Another node may see only the
     ACK of the call, and the ACK does not identify the gateway.
@@ -103,22 +103,22 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
     # a replay has only some of the branches
     if request is None or request.stored_invite_replay is not None:
         return
-    encoded = _encode_setup_state(request, fork, pid)
-    if encoded == read_extension_field_value(dialog.encoded_record, _SETUP_STATE_EXTENSION_NAME):
+    encoded = _encode_setup_state(request, fork, worker_pid)
+    if encoded == read_optional_field_value(dialog.encoded_record, _SETUP_STATE_EXTENSION_NAME):
         return
-    if fork.forwarding.gateways_tried is not None and dialog.staged_extension_fields is None:
+    if fork.forwarding.gateways_tried is not None and dialog.staged_optional_fields is None:
         last_branch = fork.branches[-1]
-        dialog.staged_extension_fields = gateway_cdr_fields(fork.forwarding, last_branch.target)
+        dialog.staged_optional_fields = gateway_cdr_fields(fork.forwarding, last_branch.target)
         if last_branch.target is not fork.forwarding.gateways_tried[-1][0]:
             # the number is unknown until a 2xx shows which branch has answered
-            dialog.stage_extension_field(b"number", EMPTY_BYTES)
-    dialog.set_extension(_SETUP_STATE_EXTENSION_NAME, encoded)
+            dialog.queue_optional_field_for_next_write(b"number", EMPTY_BYTES)
+    dialog.set_optional_field(_SETUP_STATE_EXTENSION_NAME, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
-        dialog.staged_extension_fields = None
-        remove_setup_state(dialog)
+        dialog.staged_optional_fields = None
+        remove_pending_invite_state(dialog)
 
 
-def remove_setup_state_on_next_write(dialog: Dialog) -> None:
+def remove_pending_invite_on_next_write(dialog: Dialog) -> None:
     """Have the next write of the dialog record remove the stored INVITE and its branches.
 
     They serve only to take over an unanswered call, so they are not needed after the final
@@ -129,12 +129,12 @@ def remove_setup_state_on_next_write(dialog: Dialog) -> None:
     that INVITE again.
     """
     if not get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-        dialog.stage_extension_field(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
+        dialog.queue_optional_field_for_next_write(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 
-def remove_setup_state(dialog: Dialog) -> None:
+def remove_pending_invite_state(dialog: Dialog) -> None:
     """Remove the stored INVITE and branches from a dialog record at once, if it has any."""
-    dialog.set_extension(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
+    dialog.set_optional_field(_SETUP_STATE_EXTENSION_NAME, EMPTY_BYTES)
 
 
 def end_dialog_with_final_response(dialog: Dialog, fork: Any) -> None:
@@ -151,17 +151,17 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Any) -> None:
     ):
         p = _encode_buffer
         text = p[: _put_string(p, _put_string(p, 0, server.address.sockaddr), server.datagram)]
-        dialog.stage_extension_field(_FINAL_RESPONSE_EXTENSION_NAME, bytes(text))
+        dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, bytes(text))
     dialog.on_failure(fork.final_status)
     if dialog.commit_failed:  # the table may be full, so the retry must not need more space
-        dialog.stage_extension_field(_FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES)
+        dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES)
 
 
 def load_final_response(record: bytes) -> tuple[bytes, Address] | None:
     """Return the final response in a failed call's encoded dialog record, and its destination.
     Return None if they are absent or unusable.
     """
-    encoded = read_extension_field_value(record, _FINAL_RESPONSE_EXTENSION_NAME)
+    encoded = read_optional_field_value(record, _FINAL_RESPONSE_EXTENSION_NAME)
     try:
         sockaddr, response = _read_strings(encoded, 0, 2)
         return response, address_from_sockaddr(sockaddr)
@@ -175,7 +175,7 @@ def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
     """
 
     def with_new_owner(record: bytes) -> dict[bytes, bytes]:
-        draft = bytearray(read_extension_field_value(record, _SETUP_STATE_EXTENSION_NAME))
+        draft = bytearray(read_optional_field_value(record, _SETUP_STATE_EXTENSION_NAME))
         if len(draft) < _ENCODED_CALL_FIXED_PART_BYTES:
             return {}
         put_u16(draft, 2, node)
@@ -183,14 +183,14 @@ def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
         draft[11] = min(draft[11] + 1, 0xFF)
         return {_SETUP_STATE_EXTENSION_NAME: bytes(draft)}
 
-    dialog.update_extensions(with_new_owner)
+    dialog.update_optional_fields(with_new_owner)
 
 
-def load_setup_state(record: bytes) -> CallSetupState | None:
+def load_pending_invite_state(record: bytes) -> CallSetupState | None:
     """Decode the unanswered INVITE and its branches from an encoded dialog record. Return None if
     they are absent or unusable.
     """
-    encoded = read_extension_field_value(record, _SETUP_STATE_EXTENSION_NAME)
+    encoded = read_optional_field_value(record, _SETUP_STATE_EXTENSION_NAME)
     try:
         return CallSetupState(encoded) if encoded else None
     except ValueError:
@@ -201,7 +201,7 @@ def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None
     """Return the branch with this Via branch parameter from an unanswered call's dialog record, or
     None.
     """
-    state = load_setup_state(dialog.encoded_record)
+    state = load_pending_invite_state(dialog.encoded_record)
     for branch in () if state is None else state.branches:
         if branch.via_branch == via_branch:
             return branch
@@ -214,7 +214,7 @@ def restore_forwarding_state(worker: WorkerContext, dialog: Dialog) -> Forwardin
 
     Its `gateways_tried` field is rebuilt from the stored branches.
     """
-    state = CallSetupState(dialog.extension(_SETUP_STATE_EXTENSION_NAME))
+    state = CallSetupState(dialog.get_optional_field(_SETUP_STATE_EXTENSION_NAME))
     forwarding = ForwardingState.__new__(ForwardingState)
     forwarding.init_forwarding_state(worker, parse(state.invite), state.source, state.listener)
     # A gateway has several branches after a challenge or with several addresses.
@@ -223,9 +223,13 @@ def restore_forwarding_state(worker: WorkerContext, dialog: Dialog) -> Forwardin
     return forwarding
 
 
-def copy_target_uri_and_path(target: Target, stored: Target) -> None:
+def restore_target_uri_and_path(target: Target, stored_target: Target) -> None:
     """Copy the Request-URI, received address and Path of a stored branch's target to `target`."""
-    target.uri, target.received, target.path = stored.uri, stored.received, stored.path
+    target.uri, target.received, target.path = (
+        stored_target.uri,
+        stored_target.received,
+        stored_target.path,
+    )
 
 
 # -- encoding -------------------------------------------------------------------------------------
@@ -243,7 +247,7 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
     p[10], p[11] = fork.cancelled, 0
     offset = _put_string(p, _ENCODED_CALL_FIXED_PART_BYTES, request.source.sockaddr)
     offset = _put_string(p, offset, request.datagram)
-    offset = call_end = _put_string(
+    offset = call_party = _put_string(
         p, offset, fork.cancel_reason_headers if fork.cancelled else EMPTY_BYTES
     )
     put_u16(p, 0, offset)
@@ -252,7 +256,7 @@ def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
             branch.failure_status or len(branch.via_branch) > 0
         ):
             offset = _put_branch(p, offset, branch, _gateway_name(fork.forwarding, branch.target))
-    if offset >= _MAX_SETUP_STATE_BYTES or offset == call_end:
+    if offset >= _MAX_SETUP_STATE_BYTES or offset == call_party:
         return EMPTY_BYTES
     text = p[:offset]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
@@ -302,12 +306,12 @@ def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
     return offset + 2 + size
 
 
-def _gateway_name(forwarding: ForwardingState, target: Target) -> bytes:
+def _gateway_name(forwarding_state: ForwardingState, target: Target) -> bytes:
     """Return the name of the gateway to which `target` leads; empty bytes if it is not a
     gateway.
     """
-    if forwarding.gateways_tried is not None:
-        for tried in forwarding.gateways_tried:
+    if forwarding_state.gateways_tried is not None:
+        for tried in forwarding_state.gateways_tried:
             if tried[0] is target:
                 return tried[1]
     return EMPTY_BYTES

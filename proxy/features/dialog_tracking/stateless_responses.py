@@ -7,21 +7,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
+from proxy.dialog.deferred_messages import (
+    CalleeRoutingInfo,
+    MessageAwaitingDialog,
+    update_dialog_or_defer_message,
+)
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     CALLER_NAT_ADDRESS_INDEX,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
     LEG_NAT_ADDRESS_INDEX,
 )
-from proxy.dialog.nat import real_address_for_contact
-from proxy.dialog.observations import (
-    CalleeAddressesFrom2xx,
-    UnmatchedMessage,
-    apply_or_defer_unmatched_message,
-)
+from proxy.dialog.nat import nat_address_for_contact
 from proxy.dialog.record import (
     read_dialog_string,
-    read_leg_string,
+    read_leg_field,
 )
 from proxy.dialog.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.states import DialogEvent
@@ -30,7 +30,7 @@ from proxy.dialog.validation import (
     contact_of_request_recipient,
 )
 from proxy.features.dialog_tracking.callee_fields import (
-    is_gateway_or_retargeted_uri,
+    is_gateway_or_rewritten_request_uri,
     set_callee_cdr_fields,
 )
 from proxy.features.dialog_tracking.cseq import (
@@ -39,14 +39,14 @@ from proxy.features.dialog_tracking.cseq import (
 from proxy.features.dialog_tracking.setup_state import (
     StoredBranch,
     find_stored_branch,
-    load_setup_state,
-    remove_setup_state_on_next_write,
+    load_pending_invite_state,
+    remove_pending_invite_on_next_write,
     restore_forwarding_state,
 )
 from proxy.features.dialog_tracking.unreplicated import (
     cseq_offset_from_record_route,
 )
-from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.sip.address import Address
 from proxy.sip.header_ids import (
@@ -86,24 +86,24 @@ def track_stateless_response(
         _track_in_dialog_response(call_tracker, response, source)
         return
     local_address: Address = call_tracker.worker.server_identity.listeners[listener]
-    real_address = real_address_for_contact(remote_target(response), EMPTY_BYTES, source)
+    nat_address = nat_address_for_contact(remote_target(response), EMPTY_BYTES, source)
     stored = find_stored_branch(dialog, response.branch)
     flags = 0
     if status >= 200 and stored is not None:
         flags = _store_branch_cdr_fields(call_tracker, dialog, stored, source)
-    elif status >= 200 and load_setup_state(dialog.encoded_record) is not None:
+    elif status >= 200 and load_pending_invite_state(dialog.encoded_record) is not None:
         flags = _store_inferred_cdr_fields(call_tracker, dialog, response, source)
     if status >= 300:
         dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
-        dialog.stage_extension_field(b"phrase", response.reason[:MAX_CDR_FIELD_BYTES])
+        dialog.queue_optional_field_for_next_write(b"phrase", response.reason[:MAX_CDR_FIELD_BYTES])
         dialog.on_failure(status)
         return
     socket, destination = local_address.hostport_with_uri_params, source.hostport_with_uri_params
     if status < 200:
-        dialog.on_provisional(response, socket, destination, EMPTY_BYTES, real_address)
+        dialog.on_provisional(response, socket, destination, EMPTY_BYTES, nat_address)
     else:
-        remove_setup_state_on_next_write(dialog)
-        dialog.on_answer(response, socket, destination, EMPTY_BYTES, real_address, flags)
+        remove_pending_invite_on_next_write(dialog)
+        dialog.on_answer(response, socket, destination, EMPTY_BYTES, nat_address, flags)
     cseq = response.cseq
     sent_cseq = cseq + cseq_offset_from_record_route(response) if stored is None else stored.cseq
     if sent_cseq > cseq:
@@ -120,7 +120,7 @@ def _store_branch_cdr_fields(
     forwarding = restore_forwarding_state(call_tracker.worker, dialog)
     flags = (
         LEG_FLAG_CALLEE_IS_EXTERNAL
-        if is_gateway_or_retargeted_uri(forwarding, branch.target)
+        if is_gateway_or_rewritten_request_uri(forwarding, branch.target)
         else 0
     )
     for target, _ in forwarding.gateways_tried or ():
@@ -128,7 +128,7 @@ def _store_branch_cdr_fields(
             branch.target = target
     set_callee_cdr_fields(
         dialog,
-        call_tracker.worker.features[ProtectedAddresses],
+        call_tracker.worker.features[GatewayAndTrustedAddresses],
         forwarding,
         branch.target,
         source,
@@ -150,7 +150,7 @@ def _store_inferred_cdr_fields(
     Return the flags for the callee leg: `LEG_FLAG_CALLEE_IS_EXTERNAL`, or 0 if the source is not a
     gateway.
     """
-    protected = call_tracker.worker.features[ProtectedAddresses]
+    protected = call_tracker.worker.features[GatewayAndTrustedAddresses]
     gateway = protected.gateways and protected.gateways.index_by_source_address.find_gateway(
         source, EMPTY_BYTES
     )
@@ -160,10 +160,10 @@ def _store_inferred_cdr_fields(
     target = gateway.build_target(forwarding.request_uri, parse_uri(forwarding.request_uri).user)
     earlier = [tried for tried in forwarding.gateways_tried or () if tried[1] != gateway.name_bytes]
     forwarding.gateways_tried = [*earlier, (target, gateway.name_bytes)]
-    dialog.staged_extension_fields = gateway_cdr_fields(forwarding, target)
+    dialog.staged_optional_fields = gateway_cdr_fields(forwarding, target)
     attempts = (0, MAX_RESOLVED_TARGETS)  # without and with credentials
     if all(forwarding.make_via_branch(target, attempt) != response.branch for attempt in attempts):
-        dialog.stage_extension_field(b"number", EMPTY_BYTES)
+        dialog.queue_optional_field_for_next_write(b"number", EMPTY_BYTES)
     return LEG_FLAG_CALLEE_IS_EXTERNAL
 
 
@@ -178,10 +178,10 @@ def _track_in_dialog_response(
         call_tracker.on_bye_response(dialog, response.cseq, response.status)
     elif response.status < 300:
         contact = remote_target(response)
-        real_address = real_address_for_contact(
+        nat_address = nat_address_for_contact(
             contact, _stored_contact_if_behind_nat(dialog), source
         )
-        dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, real_address)
+        dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, nat_address)
 
 
 def _find_initial_dialog(call_tracker: CallTracker, response: Message) -> Dialog | None:
@@ -211,17 +211,17 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
     to the callee, and to allow re-INVITEs to a callee that is a gateway.
     """
     contact = remote_target(response)
-    real_address = real_address_for_contact(contact, EMPTY_BYTES, source)
+    nat_address = nat_address_for_contact(contact, EMPTY_BYTES, source)
     for did in dict.fromkeys(
         _dialog_ids(response)[:_MAX_DIALOG_IDS_PER_RESPONSE] if contact else ()
     ):
-        callee = CalleeAddressesFrom2xx(
+        callee = CalleeRoutingInfo(
             source.hostport_with_uri_params,
-            real_address,
+            nat_address,
             contact,
             extract_route_set_to_callee(response, did),
         )
-        unmatched = UnmatchedMessage(
+        unmatched = MessageAwaitingDialog(
             DialogEvent.INVITE_2XX,
             response.call_id,
             response.from_tag,
@@ -233,15 +233,15 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
             cseq=response.cseq + cseq_offset_from_record_route(response),
             callee_addresses=callee,
         )
-        apply_or_defer_unmatched_message(store, unmatched)
+        update_dialog_or_defer_message(store, unmatched)
 
 
 def _stored_contact_if_behind_nat(dialog: Dialog) -> bytes:
     """Return the stored Contact of an in-dialog request's recipient; empty unless behind NAT."""
     if dialog.from_caller:
-        real_address = read_leg_string(
+        nat_address = read_leg_field(
             dialog.encoded_record, dialog.callee_leg_offset, LEG_NAT_ADDRESS_INDEX
         )
     else:
-        real_address = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
-    return contact_of_request_recipient(dialog) if real_address else EMPTY_BYTES
+        nat_address = read_dialog_string(dialog.encoded_record, CALLER_NAT_ADDRESS_INDEX)
+    return contact_of_request_recipient(dialog) if nat_address else EMPTY_BYTES

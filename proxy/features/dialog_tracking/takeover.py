@@ -30,7 +30,12 @@ from proxy.core.fork import Fork
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.proxy_request import make_request
 from proxy.core.request import ServerRequest
-from proxy.dialog.bridge import read_bridge, read_transfer_state
+from proxy.dialog.bridge import read_bridge_state, read_transfer_state
+from proxy.dialog.deferred_messages import (
+    apply_deferred_message_to_dialog,
+    decode_deferred_message,
+    is_deferred_message_record,
+)
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
@@ -44,29 +49,27 @@ from proxy.dialog.layout import (
     SHARING_TAG_INDEX,
     STATE_OFFSET,
 )
-from proxy.dialog.observations import (
-    apply_unmatched_message,
-    is_unmatched_message_record,
-    read_unmatched_message,
-)
 from proxy.dialog.record import dialog_key, read_dialog_string
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallLimitCheck
-from proxy.features.dialog_tracking.replay import MIN_RESPONSE_TIMEOUT_S, TakenOverInviteReplay
+from proxy.features.dialog_tracking.limit_recheck import SplitBrainCallProber
+from proxy.features.dialog_tracking.replay import (
+    MIN_RESPONSE_TIMEOUT_S,
+    InviteRecoveryAfterTakeover,
+)
 from proxy.features.dialog_tracking.ring_timeout import (
-    StillRingingCheckAtTimeout,
-    ring_timeout_needs_callee_487,
+    RingTimeoutVerifier,
+    must_wait_for_487_at_ring_timeout,
     ringing_branches,
 )
 from proxy.features.dialog_tracking.setup_state import (
     CallSetupState,
     load_final_response,
-    load_setup_state,
+    load_pending_invite_state,
     take_call_setup_ownership,
 )
-from proxy.features.dialog_tracking.unreplicated import UnreplicatedCallMessageFilter
-from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, abandon_invite
+from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
+from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, discard_invite_silently
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.little_endian import get_u16, get_u32, get_u64
 from proxy.shm.shared_cluster_state import (
@@ -125,7 +128,7 @@ def resume_stored_request(
         outcome.set_timeout(outcome.fork, remaining_s, worker.now)
 
 
-class CallTakeover:
+class CallSetupFailover:
     """Lets this worker take over unanswered calls from crashed workers and other cluster nodes.
 
     `pid` is the worker's PID. `is_call_id_hash_of_this_worker` returns True if this is the
@@ -146,17 +149,17 @@ class CallTakeover:
         self.is_call_id_hash_of_this_worker = is_call_id_hash_of_this_worker
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
         self.invite_replays_by_dialog_key: dict[
-            bytes, TakenOverInviteReplay
+            bytes, InviteRecoveryAfterTakeover
         ] = {}  # replays in progress
         # calls that this node may have to resume again
         self.dialog_keys_to_resume: set[bytes] = set()
         # calls that were resumed again as a probe
         self.keys_of_calls_resumed_as_probe: set[bytes] = set()
-        self.filter_for_unknown_call_messages = UnreplicatedCallMessageFilter(
+        self.filter_for_unknown_call_messages = UnreplicatedDialogFilter(
             self.worker, self.dialog_store
         )
-        self.worker.features[UnreplicatedCallMessageFilter] = self.filter_for_unknown_call_messages
-        self.worker.features[SplitBrainCallLimitCheck] = SplitBrainCallLimitCheck(self.call_tracker)
+        self.worker.features[UnreplicatedDialogFilter] = self.filter_for_unknown_call_messages
+        self.worker.features[SplitBrainCallProber] = SplitBrainCallProber(self.call_tracker)
         self.peer_replication_state = PEERS_IN_SYNC
         self.next_dialog_scan_at = inf
         self.network_outage_started_at = inf
@@ -192,7 +195,7 @@ class CallTakeover:
         self.dialog_keys_to_resume.add(dialog.key)
         return True
 
-    def delay_ring_timeout(self, fork: Fork) -> bool:
+    def postpone_ring_timeout_until_487(self, fork: Fork) -> bool:
         """Postpone the ring timeout of a call until its callees have responded 487 to a CANCEL. The
         487 proves that they were still ringing. That proof is needed if an unreachable cluster peer
         may have seen the call answered or cancelled.
@@ -202,15 +205,15 @@ class CallTakeover:
         dialog = self._dialog_subject_to_takeover(fork)
         if (
             dialog is None
-            or not ring_timeout_needs_callee_487(dialog)
+            or not must_wait_for_487_at_ring_timeout(dialog)
             or not ringing_branches(fork)
         ):
             return False
         if self._is_handled_by_other_worker(fork, dialog):
-            fork.drop_silently()
+            fork.discard_without_sending()
         else:
             must_wait = partial(self._may_peer_have_finished_call, fork, dialog)
-            StillRingingCheckAtTimeout(fork, must_wait).start(self.worker.now)
+            RingTimeoutVerifier(fork, must_wait).start(self.worker.now)
         return True
 
     def _may_peer_have_finished_call(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
@@ -248,7 +251,7 @@ class CallTakeover:
         self._poll_peer_state()
         if fork.final_status or self.call_tracker.has_peer_node_sent_final_response(fork):
             return True
-        state = load_setup_state(
+        state = load_pending_invite_state(
             self.dialog_store.read_record(dialog.key)[0] or dialog.encoded_record
         )
         if state is None or state.owner_node_and_pid == self.own_node_and_pid:
@@ -266,7 +269,7 @@ class CallTakeover:
         node's own address. The timeouts of such a call therefore take effect even if this node may
         be cut off from the network.
         """
-        return ring_timeout_needs_callee_487(dialog) and self._may_responses_miss_this_node()
+        return must_wait_for_487_at_ring_timeout(dialog) and self._may_responses_miss_this_node()
 
     def _may_responses_miss_this_node(self) -> bool:
         """Return True if SIP responses may not be reaching this node. That is so in a split brain,
@@ -331,16 +334,16 @@ class CallTakeover:
         """
         batches = iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH)
         stored = [
-            read_unmatched_message(*row)
+            decode_deferred_message(*row)
             for rows in batches
             for row in rows
-            if is_unmatched_message_record(row[1])
+            if is_deferred_message_record(row[1])
         ]
         for event in sorted(
             filter(None, stored), key=lambda event: event.dialog_event == DialogEvent.BYE
         ):
             if self.is_call_id_hash_of_this_worker(hash_call_id(event.call_id)):
-                apply_unmatched_message(self.dialog_store, event)
+                apply_deferred_message_to_dialog(self.dialog_store, event)
 
     def resume_orphaned_calls(self) -> None:
         """Take over this node's unanswered calls that no worker handles."""
@@ -379,7 +382,7 @@ class CallTakeover:
         ):
             return False
         tag = read_dialog_string(record, SHARING_TAG_INDEX)
-        return cluster is None or cluster.is_responsible_for_record(tag, node)
+        return cluster is None or cluster.is_this_node_responsible(tag, node)
 
     def _is_awaiting_peer_resync(self) -> bool:
         """Return True while this node waits for its peer's changes after a long outage.
@@ -451,7 +454,9 @@ class CallTakeover:
             self._take_over_call(dialog, state)
         replay = self.invite_replays_by_dialog_key.get(dialog.key)
         if replay is not None:
-            replay.defer_message(partial(self.proxy_core.receive, data, source, listener))
+            replay.defer_until_branches_restored(
+                partial(self.proxy_core.receive, data, source, listener)
+            )
         return replay is not None or is_transfer_resumed
 
     def _may_owner_be_alive(self, owner: tuple[int, int]) -> bool:
@@ -475,7 +480,7 @@ class CallTakeover:
         INVITE.
         """
         bridged_calls = self.call_tracker.bridged_calls
-        bridge = read_bridge(target_call.encoded_record)
+        bridge = read_bridge_state(target_call.encoded_record)
         key = b"" if bridge is None else bridge.transfer_dialog_key
         dialog = self.call_tracker.dialog_tracker.get_dialog(key) if key else None
         if dialog is None or not dialog.is_live:
@@ -488,14 +493,14 @@ class CallTakeover:
         ):
             return False
         if self.is_call_id_hash_of_this_worker(hash_call_id(dialog.call_id)):
-            bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+            bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
                 dialog.key, is_triggered_by_message=True
             )
         return True
 
-    def attach_stored_invite_replay(self, request: ServerRequest, dialog: Dialog) -> None:
-        """Attach a `TakenOverInviteReplay` to `request` if it is the INVITE stored in the dialog
-        record.
+    def attach_recovery_state_to_invite(self, request: ServerRequest, dialog: Dialog) -> None:
+        """Attach a `InviteRecoveryAfterTakeover` to `request` if it is the INVITE stored in the
+        dialog record.
 
         The policy's `relay()` calls then restore the stored branches instead of creating new ones.
         """
@@ -516,7 +521,7 @@ class CallTakeover:
         )
         if not (is_same or is_own):
             return
-        replay = TakenOverInviteReplay(
+        replay = InviteRecoveryAfterTakeover(
             request, dialog, state, partial(self.invite_replays_by_dialog_key.pop, dialog.key, None)
         )
         request.stored_invite_replay = self.invite_replays_by_dialog_key[dialog.key] = replay
@@ -537,10 +542,10 @@ class CallTakeover:
             )
             if not is_stale or not isinstance(server.transaction_user, ServerRequest):
                 return
-            abandon_invite(server.transaction_user)
+            discard_invite_silently(server.transaction_user)
         self.call_tracker.take_over_orphaned_invite(invite)
         request = make_request(self.worker, invite, state.source, state.listener)
-        self.attach_stored_invite_replay(
+        self.attach_recovery_state_to_invite(
             request, self.call_tracker.dialog_tracker.get_dialog(dialog.key) or dialog
         )
         if request.stored_invite_replay is not None:
@@ -553,7 +558,11 @@ class CallTakeover:
         takeover.
         """
         record, worker = dialog.encoded_record, self.worker
-        state = load_setup_state(record) if record[STATE_OFFSET] < DialogState.CONFIRMED else None
+        state = (
+            load_pending_invite_state(record)
+            if record[STATE_OFFSET] < DialogState.CONFIRMED
+            else None
+        )
         if state is None or not state.branches:
             return None
         if record[STATE_OFFSET] > STATE_EARLY:  # a transfer may have missed the 2xx
@@ -597,7 +606,7 @@ class CallTakeover:
         if cluster is None:
             return node == self.own_node_and_pid[0]
         tag = read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)
-        return cluster.is_responsible_for_record(tag, node)
+        return cluster.is_this_node_responsible(tag, node)
 
 
 def _belongs_to_stored_invite(message: Message, state: CallSetupState) -> bool:

@@ -16,16 +16,16 @@ from proxy.core.hooks import Feature
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import LEG_STATE_OFFSET
-from proxy.dialog.placeholder import placeholder_dialog
+from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.record import dialog_key
 from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
 from proxy.dialog.states import DialogState
-from proxy.dialog.transitions import copy_updated_for_missed_2xx
+from proxy.dialog.transitions import mark_leg_answered_without_2xx
 from proxy.features.dialog_tracking.cseq import (
     store_cseq_offset_of_initial_invite,
     translate_in_dialog_request_cseq,
 )
-from proxy.features.dialog_tracking.setup_state import load_setup_state
+from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
 from proxy.limits.counters import REQUESTS_DROPPED, RESPONSES_DROPPED
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 _MAX_GATEWAYS_FOR_CANCEL_OF_UNKNOWN_CALL: Final = 16
 
 
-class UnreplicatedCallMessageFilter(Feature):
+class UnreplicatedDialogFilter(Feature):
     """A filter that drops messages of calls that only an unreachable cluster peer knows, if
     handling them here would make the call fail.
     """
@@ -57,7 +57,7 @@ class UnreplicatedCallMessageFilter(Feature):
         self.messages_awaiting_replication = MessagesAwaitingDialogReplication()
         self.cancelled_calls = RecentlySeenMessages()
 
-    def on_route_header_without_our_signature(self, request: Any) -> None:
+    def on_unsigned_route_header(self, request: Any) -> None:
         """Drop an in-dialog request for a topology-hidden call whose record has not been replicated
         here yet. It cannot be routed without the record, and its sender will retransmit it.
         """
@@ -140,7 +140,7 @@ def guess_branches_to_cancel(
 
 
 def recover_unreplicated_dialog(
-    tracker: DialogTracker, forwarding: ForwardingState
+    tracker: DialogTracker, forwarding_state: ForwardingState
 ) -> Dialog | None:
     """Return the dialog of an ACK or BYE whose call was answered through another cluster node.
 
@@ -150,7 +150,7 @@ def recover_unreplicated_dialog(
     If there is no record either, the result is a placeholder dialog, or None if dialogs are not
     replicated. The result is also None for any other request.
     """
-    message, did = forwarding.message, forwarding.dialog_id
+    message, did = forwarding_state.message, forwarding_state.dialog_id
     if not did or not message.to_tag or message.method not in ("ACK", "BYE"):
         return None
     for caller, callee in ((message.from_tag, message.to_tag), (message.to_tag, message.from_tag)):
@@ -158,12 +158,12 @@ def recover_unreplicated_dialog(
         for record_key in (key, key + b"\0" + did):
             call = tracker.get_dialog(record_key)
             if call is not None and call.did == did and call.is_live:
-                leg = _callee_leg_from_request(forwarding, callee, caller == message.from_tag)
-                call.edit_record(partial(_add_callee_leg, new_leg=leg))
-                _restore_cseq_shift(call, callee, read_cseq_offset(forwarding.flow_tokens))
+                leg = _callee_leg_from_request(forwarding_state, callee, caller == message.from_tag)
+                call.modify_record(partial(_add_callee_leg, new_leg=leg))
+                _restore_cseq_shift(call, callee, read_cseq_offset(forwarding_state.flow_tokens))
                 return tracker.match_dialog(message, did)
     return (
-        _placeholder_dialog_for_request(tracker, forwarding)
+        _placeholder_dialog_for_request(tracker, forwarding_state)
         if tracker.store.rules.replicated
         else None
     )
@@ -185,19 +185,21 @@ def infer_missed_2xx(dialog: Dialog, method: str) -> None:
         leg = dialog.callee_leg_offset
         if record[leg + LEG_STATE_OFFSET] != DialogState.EARLY:
             return None
-        return copy_updated_for_missed_2xx(record, store, leg, store.wall_ms, True)
+        return mark_leg_answered_without_2xx(record, store, leg, store.wall_ms, True)
 
     dialog.edit_encoded_record(mark_answered)
 
 
-def renumber_cseq_from_route_header(tracker: DialogTracker, forwarding: ForwardingState) -> None:
+def apply_cseq_offset_stored_in_route(
+    tracker: DialogTracker, forwarding_state: ForwardingState
+) -> None:
     """Renumber the CSeq of an in-dialog request whose dialog record is missing. If this server has
     raised the dialog's CSeq numbers, it noted the amount in its Record-Route. The request's Route
     header brings that amount back.
     """
-    if read_cseq_offset(forwarding.flow_tokens):
+    if read_cseq_offset(forwarding_state.flow_tokens):
         translate_in_dialog_request_cseq(
-            forwarding, _placeholder_dialog_for_request(tracker, forwarding)
+            forwarding_state, _placeholder_dialog_for_request(tracker, forwarding_state)
         )
 
 
@@ -216,7 +218,7 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
     tag `tag`. `shift` is the offset as found in a request's Route header. If `shift` is 0 and the
     INVITE has exactly one pending branch, the offset is derived from that branch's CSeq.
     """
-    state = load_setup_state(dialog.encoded_record)
+    state = load_pending_invite_state(dialog.encoded_record)
     sent_cseqs = (
         [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
     )
@@ -227,30 +229,36 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
         store_cseq_offset_of_initial_invite(dialog, tag, received, sent_cseqs[0])
 
 
-def _placeholder_dialog_for_request(tracker: DialogTracker, forwarding: ForwardingState) -> Dialog:
+def _placeholder_dialog_for_request(
+    tracker: DialogTracker, forwarding_state: ForwardingState
+) -> Dialog:
     """Return a stand-in `Dialog` for an in-dialog request whose dialog record has not yet arrived
     from another cluster node.
 
     The stand-in is built from the request's Call-ID, tags and Route header.
     """
-    message = forwarding.message
+    message = forwarding_state.message
     tags = message.from_tag, message.to_tag
-    caller, callee = tags if forwarding.is_sent_by_caller else tags[::-1]
+    caller, callee = tags if forwarding_state.is_sent_by_caller else tags[::-1]
     shift = (
-        read_cseq_offset(forwarding.flow_tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_OFFSET else 0
+        read_cseq_offset(forwarding_state.flow_tokens)
+        if message.cseq < MAX_CSEQ - MAX_CSEQ_OFFSET
+        else 0
     )
-    return placeholder_dialog(
+    return make_placeholder_for_unreplicated_dialog(
         tracker.store,
         message.call_id,
         caller,
         callee,
-        forwarding.is_sent_by_caller,
-        forwarding.dialog_id,
+        forwarding_state.is_sent_by_caller,
+        forwarding_state.dialog_id,
         shift,
     )
 
 
-def _callee_leg_from_request(forwarding: ForwardingState, tag: bytes, from_caller: bool) -> Leg:
+def _callee_leg_from_request(
+    forwarding_state: ForwardingState, tag: bytes, from_caller: bool
+) -> Leg:
     """Use an in-dialog request to build the callee leg that is missing from a dialog record.
 
     `tag` is the callee's tag, and `from_caller` is True if the caller sent the request. In that
@@ -259,11 +267,13 @@ def _callee_leg_from_request(forwarding: ForwardingState, tag: bytes, from_calle
     leg = Leg(tag, state=DialogState.EARLY)
     if from_caller:
         leg.contact, leg.route_set = (
-            forwarding.request_uri,
-            b",".join(forwarding.get_remaining_routes()),
+            forwarding_state.request_uri,
+            b",".join(forwarding_state.get_remaining_routes()),
         )
-        leg.real_address = (
-            forwarding.recipient_nat_address(leg.contact) if forwarding.flow_tokens else b""
+        leg.nat_address = (
+            forwarding_state.nat_address_from_flow_token(leg.contact)
+            if forwarding_state.flow_tokens
+            else b""
         )
     return leg
 

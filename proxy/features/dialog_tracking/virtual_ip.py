@@ -43,8 +43,8 @@ class VirtualIpWatcher:
 
     def _read_sharing_tag_epochs(self) -> dict[bytes, int]:
         cluster = self.cluster
-        active = filter(cluster.is_active_for_tag, self.virtual_ips_by_sharing_tag)
-        return {tag: cluster.sharing_tag_state_version(tag) for tag in active}
+        active = filter(cluster.is_sharing_tag_active_here, self.virtual_ips_by_sharing_tag)
+        return {tag: cluster.version_of_sharing_tag(tag) for tag in active}
 
     def poll(self) -> None:
         """Drop the INVITEs and transfers of each virtual IP that has moved since the last poll.
@@ -78,7 +78,7 @@ class VirtualIpWatcher:
                 and server.state < TransactionState.COMPLETED
                 and listeners[request.listener].host in virtual_ips
             ):
-                abandon_invite(request)
+                discard_invite_silently(request)
 
     def _stop_transfers(self, sharing_tags: set[bytes]) -> None:
         calls = self.worker.features.get(CallTracker)
@@ -107,7 +107,7 @@ class VirtualIpWatcher:
         ):
             layer.abandon_transaction(refer)
         if transfer.target_invite_server_request is not None:
-            abandon_invite(transfer.target_invite_server_request)
+            discard_invite_silently(transfer.target_invite_server_request)
         # A re-INVITE that still has a transaction would not be sent again.
         for seed in transfer.reinvite_branch_seed_by_party.values():
             branch = self.worker.branch_and_route_signer.via_branch_for_own_request(seed)
@@ -121,12 +121,12 @@ class VirtualIpWatcher:
         transfer.remove_from_running_transfers()
 
 
-def abandon_invite(request: ServerRequest) -> None:
+def discard_invite_silently(request: ServerRequest) -> None:
     """Stop the policy of an unanswered INVITE and discard its transactions. Nothing is sent and the
     dialog record is unchanged, so another node can continue the call.
     """
     if request.fork is not None:
-        request.fork.drop_silently()
+        request.fork.discard_without_sending()
     elif request.server_transaction is not None and not request.final_status:
         request.worker.transaction_layer.abandon_transaction(request.server_transaction)
-        request.on_peer_takeover()
+        request.on_call_taken_over_by_peer()

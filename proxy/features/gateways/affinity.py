@@ -58,7 +58,7 @@ def sending_user(request: Message) -> bytes:
     return unescape_user(uri.user)
 
 
-class DigestChallengeAffinity:
+class ChallengingGatewayByCallId:
     """A table of which gateway last sent a digest challenge for each Call-ID.
 
     Only the gateway that issued a nonce accepts it, so the caller's authenticated retry must go

@@ -10,12 +10,17 @@ cdef bytes GATEWAY_CALLS_PROFILE
 cdef long long _UNLIMITED_CALLS
 cdef size_t CALL_LIMIT_OVERRIDE_FIELD
 
-cdef bytes _gateway_profile_value(Gateway gateway, str resource)
-cdef long long _call_limit_row_index(GatewayTable table, Gateway gateway, str resource) except -2
+cdef bytes _gateway_profile_value(Gateway gateway, str load_balancer_resource)
+cdef long long _call_limit_row_index(
+    GatewayTable table, Gateway gateway, str load_balancer_resource
+) except -2
 @cython.locals(row="long long", override="long long")
-cdef long long _call_limit(GatewayTable table, Gateway gateway, str resource) except -2
+cdef long long _call_limit(
+    GatewayTable table, Gateway gateway, str load_balancer_resource
+) except -2
 @cython.locals(worker=WorkerContext, limit="long long", value=bytes)
 cpdef bint acquire_channel(
-    ProxyRequest request, GatewayTable table, Gateway gateway, str resource, bint enforces_limits
+    ProxyRequest request, GatewayTable gateway_table, Gateway gateway, str load_balancer_resource,
+    bint enforces_limits
 ) except -1
-cpdef release_channel(ProxyRequest request, Gateway gateway, str resource)
+cpdef release_channel(ProxyRequest request, Gateway gateway, str load_balancer_resource)

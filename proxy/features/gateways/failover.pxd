@@ -5,7 +5,7 @@ from proxy.core.fork cimport Fork
 from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.forwarding cimport ForwardingState
-from proxy.core.relay_outcome cimport RelayOutcome
+from proxy.core.relay_future cimport RelayFuture
 from proxy.features.gateways.affinity cimport has_user_affinity
 from proxy.features.gateways.channels cimport acquire_channel, release_channel
 from proxy.features.gateways.gateway_sets cimport FailoverTimeouts
@@ -14,7 +14,7 @@ from proxy.features.gateways.results cimport record_gateway_result
 from proxy.features.gateways.trunk_auth cimport TrunkAuthentication, is_challenged
 from proxy.gateways.selection cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway, GatewaySet
-from proxy.gateways.health cimport record_trial_call
+from proxy.gateways.health cimport postpone_next_probe_call
 from proxy.registrar.lookup cimport Target
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.message cimport Message
@@ -46,14 +46,14 @@ cdef class GatewayFailover:
     cdef FailoverTimeouts timeouts
     cdef GatewaySelector selector
     cdef Fork fork
-    cdef RelayOutcome pending_relay_outcome
+    cdef RelayFuture pending_relay_future
     cdef Gateway gateway
     cdef double started_at
     cdef TrunkAuthentication trunk_auth
     cdef init_failover(
         self, ProxyRequest request, long long max_attempts, object failover_statuses,
         object timeout,
-        str resource)
+        str load_balancer_resource)
     @cython.locals(gateways=InstalledGateways, members=GatewaySet, name=str, resource=str)
     cdef _select_gateway_set(self)
     cdef _create_gateway_selector(self)
@@ -65,11 +65,11 @@ cdef class GatewayFailover:
     cdef bint _acquire_channel(self, Gateway gateway, bint enforces_limits) except -1
     @cython.locals(request=ProxyRequest, forwarding=ForwardingState, target=Target, entry=list)
     cdef AsyncOperation _start_attempt(self, Gateway gateway)
-    @cython.locals(request=ProxyRequest, outcome=RelayOutcome, fork=Fork)
+    @cython.locals(request=ProxyRequest, outcome=RelayFuture, fork=Fork)
     cdef AsyncOperation _send(self, Target target)
-    @cython.locals(outcome=RelayOutcome, fork=Fork, gateway=Gateway, result=GatewayResult,
+    @cython.locals(outcome=RelayFuture, fork=Fork, gateway=Gateway, result=GatewayResult,
                    target=Target, branch=Branch, is_rejected=bint, may_fail_over=bint)
-    cdef AsyncOperation on_awaited(self)
+    cdef AsyncOperation on_attempt_or_quota_wait_finished(self)
     @cython.locals(accepting_gateway=Gateway, index=Py_ssize_t)
     cdef _on_accepted(self, Fork fork, Gateway current_gateway)
 
@@ -77,7 +77,7 @@ cdef class GatewayFailover:
 cpdef object relay_to(
     ProxyRequest request, object gateway_set, object key, long long max_attempts,
     object failover_statuses,
-    object timeout, object response_timeout, str resource=*, object convert_result=*)
+    object timeout, object response_timeout, str load_balancer_resource=*, object convert_result=*)
 cdef object _default_hash_key(ProxyRequest request, GatewaySet gateway_set)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
 cdef Target _build_target_for_gateway(ProxyRequest request, Gateway gateway)

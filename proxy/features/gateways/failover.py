@@ -19,7 +19,7 @@ from proxy.core.fork import Fork
 from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, RECORDED_MISSING_AWAITS
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.relay_outcome import RelayOutcome
+from proxy.core.relay_future import RelayFuture
 from proxy.dialog.rejection_sources import REJECTED_NO_GATEWAY
 from proxy.features.gateways.affinity import has_user_affinity, sending_user
 from proxy.features.gateways.channels import (
@@ -37,7 +37,7 @@ from proxy.features.gateways.trunk_auth import (
 )
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.gateways.gateway import Gateway, GatewaySet
-from proxy.gateways.health import record_trial_call
+from proxy.gateways.health import postpone_next_probe_call
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target
 from proxy.sip.message import Message
@@ -130,7 +130,7 @@ def relay_to(
     failover_statuses: Collection[int],
     timeout: float | None,
     response_timeout: float | None,
-    resource: str = "",
+    load_balancer_resource: str = "",
     convert_result: GatewayResultConverter | None = None,
 ) -> Awaitable[Any]:
     """Return an awaitable that forwards a request to a gateway set, with failover.
@@ -139,7 +139,9 @@ def relay_to(
     the request and this result, and its return value is given instead.
     """
     failover = GatewayFailover.__new__(GatewayFailover)
-    failover.init_failover(request, max_attempts, failover_statuses, timeout, resource)
+    failover.init_failover(
+        request, max_attempts, failover_statuses, timeout, load_balancer_resource
+    )
     failover.gateway_set, failover.hash_key = gateway_set, key
     failover.response_timeout, failover.result_converter = response_timeout, convert_result
     return failover
@@ -168,7 +170,7 @@ class GatewayFailover:
             while pending is not None:
                 if not cython.cast(AsyncOperation, pending).is_done:
                     yield pending
-                pending = self.on_awaited()
+                pending = self.on_attempt_or_quota_wait_finished()
         if self.result_converter is None:
             return self.result
         return self.result_converter(self.request, self.result)
@@ -186,7 +188,7 @@ class GatewayFailover:
         max_attempts: int,
         failover_statuses: Collection[int],
         timeout: float | None,
-        resource: str,
+        load_balancer_resource: str,
     ) -> None:
         """Initialise the failover state for one request. This is a separate method because passing
         arguments to `__init__` is slower.
@@ -197,14 +199,14 @@ class GatewayFailover:
         self.failover_statuses = failover_statuses
         self.ring_timeout = timeout
         # the load_balancer resource that the call needs; "" for none
-        self.load_balancer_resource = resource
+        self.load_balancer_resource = load_balancer_resource
         self.result = GatewayResult()
         self.tried_targets: list[Target] = []  # the targets of the gateways in `result.tried`
         self.first_branch_index = -1  # index in the fork of the first branch to a gateway
         self.may_wait_for_channel_quota = True
         # the current attempt
         self.fork: Fork | None = None
-        self.pending_relay_outcome: RelayOutcome | None = None
+        self.pending_relay_future: RelayFuture | None = None
         self.gateway: Gateway | None = None
         self.started_at = 0.0
         self.trunk_auth: TrunkAuthentication | None = None
@@ -259,7 +261,7 @@ class GatewayFailover:
             if gateway is None or 0 < self.max_attempts <= len(tried):
                 break
             if self._acquire_channel(gateway, True):
-                record_trial_call(
+                postpone_next_probe_call(
                     self.gateways.state_table, gateway.state_table_row, request.worker.wall_ms
                 )
                 return self._start_attempt(gateway)
@@ -352,8 +354,8 @@ class GatewayFailover:
             request.rejected_by = REJECTED_NO_GATEWAY
             return None
         self.gateway = None
-        self.pending_relay_outcome = request.relay([stored.target], None, None)
-        return self.pending_relay_outcome
+        self.pending_relay_future = request.relay([stored.target], None, None)
+        return self.pending_relay_future
 
     def has_other_gateway(self) -> bool:
         """Return True if an untried gateway has capacity and another attempt is allowed."""
@@ -388,7 +390,7 @@ class GatewayFailover:
         self.has_failed_on_previous_worker = (
             replay is not None and replay.peek_next_branch_to_restore().failure_status > 0
         )
-        outcome = self.pending_relay_outcome = request.relay(
+        outcome = self.pending_relay_future = request.relay(
             [target], self.ring_timeout, self.response_timeout
         )
         fork = self.fork = request.fork
@@ -407,7 +409,7 @@ class GatewayFailover:
             )
         return outcome
 
-    def on_awaited(self) -> AsyncOperation | None:
+    def on_attempt_or_quota_wait_finished(self) -> AsyncOperation | None:
         """Take the next failover step after the awaited operation has completed.
 
         That operation is either the attempt at the current gateway, or a wait for cluster peers to
@@ -416,7 +418,7 @@ class GatewayFailover:
         Return the next operation to await, or None when the failover is finished.
         """
         outcome, fork, gateway, result = (
-            self.pending_relay_outcome,
+            self.pending_relay_future,
             self.fork,
             self.gateway,
             self.result,
@@ -424,7 +426,7 @@ class GatewayFailover:
         if outcome is None:
             self._create_gateway_selector()
             return self.try_next_gateway()
-        self.pending_relay_outcome = None
+        self.pending_relay_future = None
         result.status, result.response = outcome.status, outcome.response
         if gateway is None or fork is None:  # the branches of a replay that went to no gateway
             return self.try_next_gateway() if outcome.status >= 300 else None
@@ -479,12 +481,12 @@ class GatewayFailover:
         self.result.gateway = accepting_gateway
 
 
-def has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
+def has_free_channel(request: ProxyRequest, gateway: Gateway, load_balancer_resource: str) -> bool:
     """Return True if a gateway is enabled, available and below its concurrent call limit. No
     channel is reserved, so another call may still take the last one.
     """
     return is_channel_free(
-        request, request.worker.features[Gateways].state_table, gateway, resource
+        request, request.worker.features[Gateways].state_table, gateway, load_balancer_resource
     )
 
 
@@ -520,7 +522,7 @@ def _build_target_for_gateway(request: ProxyRequest, gateway: Gateway) -> Target
     """Return the target for a request to a gateway, with the number rewritten for it."""
     request_uri, matcher = request.forwarding.request_uri, request.worker.emergency_call_matcher
     if gateway.advertised_hostport and _is_transfer_back_to_gateway(request):
-        return gateway.build_target_with_same_uri(request_uri)
+        return gateway.build_target_keeping_request_uri(request_uri)
     uri = request._parsed_uri()
     number = uri.user if uri.is_sip else matcher.dialled_number(uri)
     is_rewritten = gateway.strip > 0 or len(gateway.prefix) > 0

@@ -3,10 +3,10 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.features.gateways.affinity cimport DigestChallengeAffinity
+from proxy.features.gateways.affinity cimport ChallengingGatewayByCallId
 from proxy.gateways.selection cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway, GatewaySet
-from proxy.gateways.sources cimport GatewaySourceIndex
+from proxy.gateways.sources cimport GatewaysBySourceAddress
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.address cimport Address
 
@@ -21,15 +21,16 @@ cdef class Gateways(Feature):
     cdef public dict sets, timeouts_by_set_name, active_call_estimates
     cdef public GatewayTable state_table
     cdef public object random_float_function, dynamic_router, configured_host_names
-    cdef public DigestChallengeAffinity digest_retry_affinity
-    cdef public GatewaySourceIndex index_by_source_address
+    cdef public ChallengingGatewayByCallId digest_retry_affinity
+    cdef public GatewaysBySourceAddress index_by_source_address
     cdef dict _by_name, _subsets_by_lb_resource
     @cython.locals(gateway_set=GatewaySet)
     cpdef GatewaySet get_gateway_set(self, str name)
     @cython.locals(timeouts=FailoverTimeouts)
     cpdef FailoverTimeouts get_timeouts(self, str name)
     cpdef GatewaySelector create_gateway_selector(
-        self, GatewaySet members, WorkerContext worker, object key, str resource)
+        self, GatewaySet gateway_set, WorkerContext worker, object hash_key,
+        str load_balancer_resource)
 
 @cython.locals(gateways=Gateways, listener=Address)
 cpdef Gateway find_source_gateway(ProxyRequest request)

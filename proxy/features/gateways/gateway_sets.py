@@ -10,14 +10,14 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
-from proxy.features.gateways.affinity import DigestChallengeAffinity
+from proxy.features.gateways.affinity import ChallengingGatewayByCallId
 from proxy.features.gateways.channels import active_call_count
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
-from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_uri_host
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, canonical_uri_host
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.routes import DynamicRouter, Routes
 from proxy.gateways.selection import ORDER_BY_FREE_CAPACITY, GatewaySelector
-from proxy.gateways.sources import GatewaySourceIndex
+from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri
@@ -27,7 +27,7 @@ _PREFIX_ROUTING_SET_NAME = ""  # used as the set name in prefix-based routing
 _ACTIVE_CALLS_RECOUNT_INTERVAL_MS = 200
 
 
-class ActiveCallCountEstimate:
+class ApproximateCallCount:
     """An estimate of a gateway's active calls, which avoids counting them for every request.
 
     It is the number counted at `counted_at_ms` plus the calls that this worker has routed to the
@@ -74,37 +74,37 @@ class Gateways(Feature):
         self.dynamic_router = dynamic_router
         self.timeouts_by_set_name: dict[str, FailoverTimeouts] = {}  # by configured set name
         self._by_name = {member.name: member for group in sets.values() for member in group.members}
-        self.index_by_source_address = GatewaySourceIndex(
+        self.index_by_source_address = GatewaysBySourceAddress(
             member for group in sets.values() for member in group.members
         )
-        self.digest_retry_affinity = DigestChallengeAffinity()
+        self.digest_retry_affinity = ChallengingGatewayByCallId()
         uris = {member.uri for group in sets.values() for member in group.members}
         # as configured, before any DNS lookup
         self.configured_host_names = frozenset(map(canonical_uri_host, uris))
-        self.active_call_estimates: dict[tuple[int, str], ActiveCallCountEstimate] = {}
+        self.active_call_estimates: dict[tuple[int, str], ApproximateCallCount] = {}
         self._subsets_by_lb_resource: dict[tuple[int, str], GatewaySet] = {}
 
-    def attach_hooks(self, features: FeatureRegistry) -> None:
+    def attach_hooks(self, feature_registry: FeatureRegistry) -> None:
         """Subscribe to the routing hooks, and tell toll fraud protection which gateways exist."""
-        Feature.attach_hooks(self, features)
-        features[ProtectedAddresses].set_gateways(self)
+        Feature.attach_hooks(self, feature_registry)
+        feature_registry[GatewayAndTrustedAddresses].set_gateways(self)
 
     def is_in_trust_domain(self, address: Address) -> bool:
         """Return True if the address belongs to a gateway."""
         return self.index_by_source_address.find_gateway(address, b"") is not None
 
-    def local_host_name_for_peer(self, source: Address, socket: bytes) -> bytes:
+    def host_name_advertised_to_gateway(self, source: Address, socket: bytes) -> bytes:
         """Return the `our_name` setting of the gateway at an address; empty if there is none."""
         gateway = self.index_by_source_address.find_gateway(source, socket)
         return b"" if gateway is None else gateway.advertised_hostport
 
-    def on_fork_failed(self, request: Any, fork: Any, now: float) -> bool:
+    def on_all_branches_failed(self, request: Any, fork: Any, now: float) -> bool:
         """Send an in-dialog request again with credentials if a gateway has challenged it."""
         return bool(fork.is_in_dialog) and retry_with_trunk_auth(self, request, fork, now)
 
-    def load_timeouts(self, sets: Mapping[str, Any]) -> None:
+    def configure_failover_timeouts(self, gateway_sets: Mapping[str, Any]) -> None:
         """Load each gateway set's failover timeouts from the configuration."""
-        for set_name, item in sets.items():
+        for set_name, item in gateway_sets.items():
             timeouts = FailoverTimeouts(item.silence, item.ringing_within, item.next_after_183)
             self.timeouts_by_set_name[set_name] = timeouts
             if item.table == "dr_gateways":
@@ -134,62 +134,76 @@ class Gateways(Feature):
             timeouts = self.timeouts_by_set_name.get(name.partition(":")[0])
         return FailoverTimeouts() if timeouts is None else timeouts
 
-    def filter_by_load_balancer_resource(self, members: GatewaySet, resource: str) -> GatewaySet:
+    def filter_by_load_balancer_resource(
+        self, members: GatewaySet, load_balancer_resource: str
+    ) -> GatewaySet:
         """Return the gateways of a set that offer a load_balancer resource, such as transcoding.
 
         In the result, each gateway's call limit is replaced by its limit for that resource.
         """
-        filtered = self._subsets_by_lb_resource.get((id(members), resource))
+        filtered = self._subsets_by_lb_resource.get((id(members), load_balancer_resource))
         if filtered is None:
             gateways = [
                 Gateway(
-                    item.definition._replace(calls=calls[resource]),
+                    item.definition._replace(calls=calls[load_balancer_resource]),
                     item.state_table_row,
                     item.keeps_request_uri,
                 )
                 for item, calls in (
                     (item, item.definition.call_limits_by_resource) for item in members.members
                 )
-                if resource in calls
+                if load_balancer_resource in calls
             ]
             filtered = GatewaySet(
                 gateways, members.selection_strategy, members.balances_across_priorities
             )
-            self._subsets_by_lb_resource[id(members), resource] = filtered
+            self._subsets_by_lb_resource[id(members), load_balancer_resource] = filtered
         return filtered
 
     def create_gateway_selector(
-        self, members: GatewaySet, worker: WorkerContext, key: str | bytes | None, resource: str
+        self,
+        gateway_set: GatewaySet,
+        worker: WorkerContext,
+        hash_key: str | bytes | None,
+        load_balancer_resource: str,
     ) -> GatewaySelector:
-        """Return the selector that yields the gateways of the set `members` in the order in which
-        one request tries them. Requests with the same `key` get the same order.
+        """Return the selector that yields the gateways of the set `gateway_set` in the order in
+        which one request tries them. Requests with the same `hash_key` get the same order.
         """
         calls = (
-            partial(self.estimated_calls, worker, resource)
-            if members.selection_strategy == ORDER_BY_FREE_CAPACITY
+            partial(self.approximate_active_calls, worker, load_balancer_resource)
+            if gateway_set.selection_strategy == ORDER_BY_FREE_CAPACITY
             else None
         )
-        key = key.encode() if isinstance(key, str) else key
+        hash_key = hash_key.encode() if isinstance(hash_key, str) else hash_key
         return GatewaySelector(
-            members, self.state_table, self.random_float_function, calls, worker.wall_ms, key
+            gateway_set,
+            self.state_table,
+            self.random_float_function,
+            calls,
+            worker.wall_ms,
+            hash_key,
         )
 
-    def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
+    def approximate_active_calls(
+        self, worker: WorkerContext, load_balancer_resource: str, gateway: Gateway
+    ) -> int:
         """Return a gateway's approximate number of active calls, which is recounted only
         periodically.
 
-        It is accurate enough for load balancing, but not for enforcing limits. If `resource` names
-        a load_balancer resource, only the calls that use it are counted.
+        It is accurate enough for load balancing, but not for enforcing limits. If
+        `load_balancer_resource` names a load_balancer resource, only the calls that use it are
+        counted.
         """
-        estimate = self.active_call_estimates.get((gateway.state_table_row, resource))
+        estimate = self.active_call_estimates.get((gateway.state_table_row, load_balancer_resource))
         if (
             estimate is None
             or not 0 <= worker.wall_ms - estimate.counted_at_ms < _ACTIVE_CALLS_RECOUNT_INTERVAL_MS
         ):
-            estimate = ActiveCallCountEstimate(
-                active_call_count(worker, gateway, resource), worker.wall_ms
+            estimate = ApproximateCallCount(
+                active_call_count(worker, gateway, load_balancer_resource), worker.wall_ms
             )
-            self.active_call_estimates[gateway.state_table_row, resource] = estimate
+            self.active_call_estimates[gateway.state_table_row, load_balancer_resource] = estimate
         return estimate.estimated_calls
 
     def gateway(self, name: str) -> Gateway | None:

@@ -32,11 +32,11 @@ class GatewayProber:
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
 
-    def start_probe(self, data: bytes) -> None:
-        """Send an OPTIONS ping to a gateway. `data` holds the ping's Call-ID and the gateway's
-        name, separated by a NUL byte.
+    def send_options_ping(self, encoded_call_id_and_gateway: bytes) -> None:
+        """Send an OPTIONS ping to a gateway. `encoded_call_id_and_gateway` holds the ping's Call-ID
+        and the gateway's name, separated by a NUL byte.
         """
-        call_id, _, name = data.partition(b"\0")
+        call_id, _, name = encoded_call_id_and_gateway.partition(b"\0")
         gateways: Gateways | None = self.worker.features.get(Gateways)
         gateway = None if gateways is None else gateways.gateway(name.decode())
         if gateway is None:

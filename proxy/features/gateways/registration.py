@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.constants import SIP_PORT
-from proxy.core.client_request import STATUS_TIMEOUT, UacRequest, ignore_status
+from proxy.core.client_request import STATUS_TIMEOUT, UacRequest, noop_status_callback
 from proxy.core.context import WorkerContext
 from proxy.core.policy_errors import should_log_nth_error
 from proxy.errors import BadMessage
@@ -80,7 +80,7 @@ class GatewayRegistration(NamedTuple):
         return cls(call_id, cseq, attempt, entry)
 
     @property
-    def encoded_message(self) -> bytes:
+    def as_json(self) -> bytes:
         """This trunk registration, encoded as JSON for the worker that is to send the REGISTER."""
         return orjson.dumps(
             (
@@ -136,7 +136,7 @@ class TrunkRegistration:
             )
         branch_seed = f"{self.timekeeper_request.call_id} {self.current_cseq}".encode()
         request = _RegisterRequest(
-            self.worker, "REGISTER", branch_seed, self.build_register, ignore_status
+            self.worker, "REGISTER", branch_seed, self.build_register, noop_status_callback
         )
         request.registration = self
         request.addresses, request.address_index = (

@@ -14,7 +14,7 @@ from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.core.branch import Branch, replace_response_with_503
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import increase_cseq
-from proxy.core.fork import Fork, ForkOwner
+from proxy.core.fork import Fork, ForkResultHandler
 from proxy.core.forwarding import ForwardingState
 from proxy.core.policy_errors import should_log_nth_error
 from proxy.core.targets import target_for_request_uri
@@ -23,7 +23,7 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
-from proxy.dialog.record import read_leg_string
+from proxy.dialog.record import read_leg_field
 from proxy.dialog.validation import (
     Validity,
     contact_of_request_recipient,
@@ -48,10 +48,14 @@ class TrunkAuthentication:
     """The digest authentication state of one request towards one gateway."""
 
     def __init__(
-        self, worker_gateways: Any, forwarding: ForwardingState, gateway: Gateway, target: Target
+        self,
+        worker_gateways: Any,
+        forwarding_state: ForwardingState,
+        gateway: Gateway,
+        target: Target,
     ) -> None:
         self.worker_gateways = worker_gateways
-        self.forwarding = forwarding
+        self.forwarding = forwarding_state
         self.gateway = gateway
         self.target = target
         self.credentials = b""  # the header lines that the last attempt added to the target
@@ -103,14 +107,14 @@ class TrunkAuthentication:
         )
 
 
-class _InDialogAuthRetry(ForkOwner):
+class _InDialogAuthRetry(ForkResultHandler):
     """The handler that resends an in-dialog request with trunk credentials after a challenge.
 
-    It temporarily receives the results of the request's fork in place of the original `ForkOwner`,
-    and passes on every result other than a challenge.
+    It temporarily receives the results of the request's fork in place of the original
+    `ForkResultHandler`, and passes on every result other than a challenge.
     """
 
-    def __init__(self, fork_owner: ForkOwner, trunk_auth: TrunkAuthentication) -> None:
+    def __init__(self, fork_owner: ForkResultHandler, trunk_auth: TrunkAuthentication) -> None:
         self.fork_owner = fork_owner
         self.trunk_auth = trunk_auth
 
@@ -124,7 +128,7 @@ class _InDialogAuthRetry(ForkOwner):
             if fork.cancelled:
                 replace_response_with_503(branch)
             elif credentials.prepare_retry(branch):
-                fork.start_single_target(credentials.target, now)
+                fork.forward_to_target(credentials.target, now)
                 return
             else:
                 worker, status = fork.worker, branch.status
@@ -142,7 +146,9 @@ class _InDialogAuthRetry(ForkOwner):
         self.fork_owner.on_fork_succeeded(fork, now)
 
 
-def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now: float) -> bool:
+def retry_with_trunk_auth(
+    gateways: Any, fork_owner: ForkResultHandler, fork: Fork, now: float
+) -> bool:
     """Resend an in-dialog request with trunk credentials after a gateway has challenged it. Return
     False if the failure is not such a challenge.
     """
@@ -171,17 +177,17 @@ def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now:
     return True
 
 
-def _follows_dialog_route(forwarding: ForwardingState, target: Target) -> bool:
+def _follows_dialog_route(forwarding_state: ForwardingState, target: Target) -> bool:
     """Return True if an in-dialog request is sent to the remote target and along the route set
     stored for its dialog. Return False if its sender or the policy has directed it elsewhere.
     """
-    dialog = forwarding.dialog
+    dialog = forwarding_state.dialog
     if dialog is None or not contact_of_request_recipient(dialog):
         return False
     validity = validate_in_dialog_request(
-        dialog, forwarding.message, target.uri, forwarding.get_remaining_routes()
+        dialog, forwarding_state.message, target.uri, forwarding_state.get_remaining_routes()
     )
-    dialog_target = target_for_request_uri(forwarding)
+    dialog_target = target_for_request_uri(forwarding_state)
     routes = [(item.received, item.path, item.next_hop) for item in (target, dialog_target)]
     return validity in (Validity.VALID, Validity.BAD_CSEQ) and routes[0] == routes[1]
 
@@ -207,7 +213,7 @@ def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:
     `received_cseq` is the CSeq with which the request was received. Return 0 on failure.
     """
     cseq = 0
-    tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
+    tag = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
     to_caller = not dialog.from_caller
 
     def allocate(record: DialogRecord) -> bool:
@@ -216,7 +222,7 @@ def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:
         cseq = 0 if leg is None else allocate_cseq(leg, to_caller, received_cseq)
         return cseq > 0
 
-    return cseq if dialog.edit_record(allocate) else 0
+    return cseq if dialog.modify_record(allocate) else 0
 
 
 def on_credentials_rejected(

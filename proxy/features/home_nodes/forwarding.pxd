@@ -13,18 +13,18 @@ cdef double _HOME_NODE_RESPONSE_TIMEOUT_S
 
 
 @cython.locals(phone=Target)
-cpdef list filter_reachable_bindings(WorkerContext worker, list phones)
+cpdef list filter_reachable_bindings(WorkerContext worker, list bindings)
 
-cdef class HomeNodeRouter(Feature):
+cdef class RegistrarNodeRouter(Feature):
     cdef readonly BranchAndRouteSigner signer
     cdef readonly bytes own_address
     cdef readonly dict peer_addresses
-    cpdef on_route_header_without_our_signature(self, object request)
+    cpdef on_unsigned_route_header(self, object request)
     cpdef object on_request(self, object request, object policy)
     @cython.locals(best=dict, targets=list, target=Target, home_address=bytes, q=int)
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
     @cython.locals(home_address=bytes)
-    cpdef Target home_node_target_for_pushed_phone(
+    cpdef Target build_target_after_push_wakeup(
         self, Message message, bytes called_uri, Target phone
     )
     @cython.locals(target=Target)

@@ -31,7 +31,7 @@ PLACEHOLDER_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not
 _HOME_NODE_RESPONSE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
 
 
-class HomeNodeRouter(Feature):
+class RegistrarNodeRouter(Feature):
     """Routing of requests to the cluster node through which a phone has registered.
 
     Only that home node can reach a phone behind NAT or on a connection. `own_address` is this
@@ -45,7 +45,7 @@ class HomeNodeRouter(Feature):
         self.own_address = own_address
         self.peer_addresses = peer_addresses
 
-    def on_route_header_without_our_signature(self, request: Any) -> None:
+    def on_unsigned_route_header(self, request: Any) -> None:
         """Set `request.is_from_peer_node` if another cluster node has forwarded the request for
         delivery to a local phone.
 
@@ -81,7 +81,7 @@ class HomeNodeRouter(Feature):
         targets.sort(key=_target_sort_key)
         return targets
 
-    def home_node_target_for_pushed_phone(
+    def build_target_after_push_wakeup(
         self, message: Message, called_uri: bytes, phone: Target
     ) -> Target | None:
         """Return a target that reaches a phone through the cluster node at which it registered.
@@ -130,16 +130,18 @@ class HomeNodeRouter(Feature):
         same Via branch (rule R4 in ARCHITECTURE.md). `message` is any object with a Call-ID and a
         From tag, such as a request that the policy is about to send.
         """
-        return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home_address)
+        return self.signer.sign_record_route(
+            message.call_id, message.from_tag, b"home:" + home_address
+        )
 
 
-def filter_reachable_bindings(worker: WorkerContext, phones: list[Target]) -> list[Target]:
+def filter_reachable_bindings(worker: WorkerContext, bindings: list[Target]) -> list[Target]:
     """Return the bindings that are reachable locally, via a home node or by push."""
-    router = worker.features.get(HomeNodeRouter)
+    router = worker.features.get(RegistrarNodeRouter)
     peer_addresses = {} if router is None else router.peer_addresses
     return [
         phone
-        for phone in phones
+        for phone in bindings
         if phone.push_notification_data
         or phone.origin in peer_addresses
         or is_reachable(worker, phone)

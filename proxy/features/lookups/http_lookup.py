@@ -118,7 +118,7 @@ class HttpLookup(AsyncOperation):
     def __init__(
         self, client: HttpLookupClient | None = None, lookup_id: int = 0, url: str = ""
     ) -> None:
-        self.init_as_not_started()
+        self.init_fields()
         self.client = client
         self.lookup_id = lookup_id
         self.url = url

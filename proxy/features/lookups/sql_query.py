@@ -91,7 +91,7 @@ class PendingSqlWrite(AsyncOperation):
     """A pending SQL write, which is executed whether or not it is awaited."""
 
     def __init__(self, client: PolicySqlClient) -> None:
-        self.init_as_not_started()
+        self.init_fields()
         self.client = client
 
     def finish(self, result: Any) -> None:
@@ -112,7 +112,7 @@ class PendingSqlQuery(AsyncOperation):
     """A pending SQL query that a policy awaits."""
 
     def __init__(self, client: PolicySqlClient) -> None:
-        self.init_as_not_started()
+        self.init_fields()
         self.client = client
 
     def outcome(self) -> SqlResult:
@@ -142,22 +142,25 @@ class PolicySqlClient:
         self,
         statement: str,
         values: dict[str, SqlParameterValue],
-        seconds: float,
-        is_typed: bool = False,
+        timeout_s: float,
+        preserve_column_types: bool = False,
     ) -> PendingSqlQuery:
         """Start a read-only SQL query, and return an awaitable for its result.
 
-        `values` fills the placeholders, and `seconds` is the timeout. With `is_typed`, the result's
-        values carry their types; otherwise they are plain bytes.
+        `values` fills the placeholders, and `timeout_s` is the timeout. With
+        `preserve_column_types`, the result's values carry their types; otherwise they are plain
+        bytes.
         """
-        fields = encode_sql_query(statement, values, seconds)
+        fields = encode_sql_query(statement, values, timeout_s)
         self.counters.add(POLICY_SQL_QUERIES, 1)
         pending = PendingSqlQuery(self)
         self.storage_request_sender(
-            _QUERY_KIND_WITH_TYPED_VALUES if is_typed else _QUERY_KIND_WITH_BYTES_VALUES,
+            _QUERY_KIND_WITH_TYPED_VALUES
+            if preserve_column_types
+            else _QUERY_KIND_WITH_BYTES_VALUES,
             fields,
             pending,
-            seconds,
+            timeout_s,
         )
         return pending
 
@@ -186,10 +189,10 @@ def to_sql_result(result: Any) -> SqlResult:
 
 
 def encode_sql_write(
-    statement: str, values: dict[str, SqlParameterValue], seconds: float
+    statement: str, values: dict[str, SqlParameterValue], timeout_s: float
 ) -> FieldValues:
     """Validate and encode an INSERT, UPDATE, DELETE or REPLACE statement and its values."""
-    return encode_sql_query(statement, values, seconds, False)
+    return encode_sql_query(statement, values, timeout_s, False)
 
 
 def encode_sql_query(

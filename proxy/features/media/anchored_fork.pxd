@@ -12,10 +12,10 @@ from proxy.sip.message cimport Message
 
 cdef int RESOLVING_DNS
 
-@cython.locals(anchored_fork=AnchoredFork)
-cpdef Fork create_anchored_fork(ForwardingState forwarding, Dialog dialog)
+@cython.locals(anchored_fork=SdpRewritingFork)
+cpdef Fork create_sdp_rewriting_fork(ForwardingState forwarding_state, Dialog dialog)
 
-cdef class AnchoredFork(Fork):
+cdef class SdpRewritingFork(Fork):
     cdef object media_anchor
     cdef readonly Message original_request
     cdef readonly dict rewritten_offers

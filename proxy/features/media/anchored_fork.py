@@ -19,29 +19,29 @@ from proxy.features.media.anchoring import SIP_METHODS_WITH_SDP, MediaAnchor, lo
 from proxy.features.media.profiles import is_websocket
 from proxy.features.media.session import MediaSession
 from proxy.features.media.stateless_sdp import get_sdp_rewriter
-from proxy.features.topology_hiding.responses import unhide_response
+from proxy.features.topology_hiding.responses import restore_topology_in_response
 from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 
-def create_anchored_fork(forwarding: ForwardingState, dialog: Dialog) -> Fork:
+def create_sdp_rewriting_fork(forwarding_state: ForwardingState, dialog: Dialog) -> Fork:
     """Create the fork for a request in a call whose media is anchored. It is a plain `Fork` if no
     SDP needs rewriting.
     """
     media = (
-        get_sdp_rewriter(forwarding.worker, dialog)
-        if forwarding.message.method in SIP_METHODS_WITH_SDP
+        get_sdp_rewriter(forwarding_state.worker, dialog)
+        if forwarding_state.message.method in SIP_METHODS_WITH_SDP
         else None
     )
     if media is None:
         return Fork.__new__(Fork)
-    anchored_fork = AnchoredFork.__new__(AnchoredFork)
-    anchored_fork.init_sdp_rewriting(media, forwarding.message, dialog)
+    anchored_fork = SdpRewritingFork.__new__(SdpRewritingFork)
+    anchored_fork.init_sdp_rewriting(media, forwarding_state.message, dialog)
     return anchored_fork
 
 
-class AnchoredFork(Fork):
+class SdpRewritingFork(Fork):
     """A fork that passes the SDP of its request and responses through the media relay."""
 
     def init_sdp_rewriting(self, media: MediaAnchor, message: Message, dialog: Dialog) -> None:
@@ -138,7 +138,7 @@ class AnchoredFork(Fork):
         Topology hiding is undone first, because the relay needs the original dialog identifiers.
         """
         if message.via_count == 1:
-            message = unhide_response(self.worker, message)
+            message = restore_topology_in_response(self.worker, message)
             self.hides_topology = message.via_count > 1
         self.queued_responses.append((branch, message))
         if len(self.queued_responses) == 1:

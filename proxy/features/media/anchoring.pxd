@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.fields cimport copy_with_extension_field, read_extension_field_value
+from proxy.dialog.fields cimport copy_with_optional_field, read_optional_field_value
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.media.profiles cimport media_profile_options
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
@@ -27,11 +27,12 @@ cdef class MediaAnchor:
     cdef public str music_on_hold_path
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
     @cython.locals(tracker=DialogTracker, reloaded=Dialog)
-    cpdef Dialog get_current_dialog(self, Dialog dialog)
+    cpdef Dialog reload_dialog(self, Dialog dialog)
     @cython.locals(text=bytes, cached=bytes, current_dialog=Dialog, session=MediaSession,
                    rewrite=PendingSdpRewrite)
     cpdef bint rewrite_sdp(
-        self, Dialog dialog, Message message, object callback, Address receiver=*, bytes branch=*,
+        self, Dialog dialog, Message message, object callback, Address destination=*,
+        bytes branch=*,
         bint is_exact=*) except -1
     cdef bint _on_message_without_sdp(
         self, Dialog dialog, MediaSession session, Message message) except -1

@@ -15,7 +15,7 @@ import cython
 from proxy.constants import UDP
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import copy_with_extension_field, read_extension_field_value
+from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     FLAG_CDR_WRITE_STARTED,
@@ -33,9 +33,9 @@ from proxy.features.media.profiles import (
 )
 from proxy.features.media.quality import (
     CallQualityStatsDict,
+    add_packet_counts_of_previous_relays,
     merge_quality_stats,
     parse_media_relay_quality_stats,
-    stats_including_earlier_relays,
 )
 from proxy.features.media.relays import MediaRelayClient, NgResponse, ignore_response
 from proxy.features.media.session import MediaSession, decode_media_session, sender_receiver_tags
@@ -51,7 +51,7 @@ if not cython.compiled:
 # called with None if no media relay accepted the SDP
 SdpRewriteCallback = Callable[[Message | None], None]
 MAX_RELAY_ATTEMPTS: Final = 3  # attempts if there is no other relay, because it may just be busy
-# extension fields of the dialog record
+# optional fields of the dialog record
 _DIALOG_FIELD_FOR_MEDIA_SESSION: Final = b"media"
 _DIALOG_FIELD_FOR_CALL_QUALITY: Final = b"heard"
 SIP_METHODS_WITH_SDP: Final = ("INVITE", "UPDATE", "PRACK", "ACK")
@@ -80,7 +80,7 @@ class MediaAnchor:
         """Mark a new call as anchored and store its media session; return False on failure."""
         return dialog.edit_encoded_record(partial(_copy_with_media_session, session.encode()))
 
-    def get_current_dialog(self, dialog: Dialog) -> Dialog | None:
+    def reload_dialog(self, dialog: Dialog) -> Dialog | None:
         """Return the current state of a dialog, or None if its record is gone."""
         tracker = self.worker.dialog_tracker
         reloaded = None if tracker is None else tracker.get_dialog(dialog.key)
@@ -91,20 +91,21 @@ class MediaAnchor:
         dialog: Dialog,
         message: Message,
         callback: SdpRewriteCallback,
-        receiver: Address | None = None,
+        destination: Address | None = None,
         branch: bytes = b"",
         is_exact: bool = False,
     ) -> bool:
         """Rewrite a message's SDP at the media relay; return False if that is not needed.
 
-        `callback` receives the rewritten message, possibly before this method returns. `receiver`
-        is the message's destination, and `branch` the Via branch of a per-branch offer. With
-        `is_exact`, the relay uses the SDP's address and does not learn another from incoming RTP.
+        `callback` receives the rewritten message, possibly before this method returns.
+        `destination` is the message's destination, and `branch` the Via branch of a per-branch
+        offer. With `is_exact`, the relay uses the SDP's address and does not learn another from
+        incoming RTP.
         """
         text = extract_sdp(message)
         if not text and (message.method != "INVITE" or 0 < message.status < 200):
             return False
-        current_dialog = self.get_current_dialog(dialog)
+        current_dialog = self.reload_dialog(dialog)
         if current_dialog is None or not is_media_anchored(current_dialog):
             return False
         session = load_media_session(current_dialog)
@@ -115,7 +116,7 @@ class MediaAnchor:
             callback(with_sdp(message, cached))
         else:
             rewrite = PendingSdpRewrite(
-                self, current_dialog, message, text, callback, receiver, branch, is_exact
+                self, current_dialog, message, text, callback, destination, branch, is_exact
             )
             rewrite.send_sdp_to_relay(session)
         return True
@@ -160,7 +161,7 @@ class MediaAnchor:
         the rejected offer went to a new relay session, that session is deleted instead, and the
         call returns to its previous session.
         """
-        current_dialog = self.get_current_dialog(dialog)
+        current_dialog = self.reload_dialog(dialog)
         # these are the same in the request and in its failure response
         sender_tag, receiver_tag = message.from_tag, message.to_tag
         session = MediaSession() if current_dialog is None else load_media_session(current_dialog)
@@ -212,7 +213,7 @@ class MediaAnchor:
 
         Its quality statistics are stored. If it did not respond, the `delete` is retried later.
         """
-        current_dialog = self.get_current_dialog(dialog)
+        current_dialog = self.reload_dialog(dialog)
         if ng_response is None:
             self.relay_client.deletes_for_down_relays.append((relay_name, session_id))
         elif current_dialog is not None:
@@ -252,11 +253,11 @@ class MediaAnchor:
         If the relay did not respond, the `delete` is retried later.
         """
         self.session_ids_being_deleted.discard(session_id)
-        current_dialog = self.get_current_dialog(dialog)
+        current_dialog = self.reload_dialog(dialog)
         if current_dialog is None or ng_response is None or current_dialog.is_live:
             return
-        stats = stats_including_earlier_relays(
-            current_dialog.extension(_DIALOG_FIELD_FOR_CALL_QUALITY),
+        stats = add_packet_counts_of_previous_relays(
+            current_dialog.get_optional_field(_DIALOG_FIELD_FOR_CALL_QUALITY),
             parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog)),
         )
         silent_parties = [party for party, received in stats.items() if not received["packets"]]
@@ -351,7 +352,7 @@ class PendingSdpRewrite:
         self.relay_name = session.relay_name
         self.sent_command_count += 1
         self.session = session
-        self.encoded_stored_session = read_extension_field_value(
+        self.encoded_stored_session = read_optional_field_value(
             self.dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION
         )
         self.media_anchor.relay_client.send_command(
@@ -402,7 +403,7 @@ class PendingSdpRewrite:
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
-        current_dialog = self.media_anchor.get_current_dialog(self.dialog)
+        current_dialog = self.media_anchor.reload_dialog(self.dialog)
         rewritten_sdp = None if ng_response is None else ng_response.get(b"sdp")
         if (
             current_dialog is not None
@@ -414,7 +415,7 @@ class PendingSdpRewrite:
         if current_dialog is not None:
             self.dialog = current_dialog
             session = self.session
-            stored = read_extension_field_value(
+            stored = read_optional_field_value(
                 current_dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION
             )
             if session is None or stored != self.encoded_stored_session:
@@ -557,22 +558,20 @@ def dialog_caller_tag(dialog: Dialog) -> bytes:
 def load_media_session(dialog: Dialog) -> MediaSession:
     """Decode the media session stored in a dialog's record."""
     return decode_media_session(
-        read_extension_field_value(dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION)
+        read_optional_field_value(dialog.encoded_record, _DIALOG_FIELD_FOR_MEDIA_SESSION)
     )
 
 
 def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
     """Store a media session in its dialog's record."""
-    dialog.set_extension(_DIALOG_FIELD_FOR_MEDIA_SESSION, session.encode())
+    dialog.set_optional_field(_DIALOG_FIELD_FOR_MEDIA_SESSION, session.encode())
 
 
 def _copy_with_media_session(session: bytes, record: bytes) -> bytearray:
     """Return a copy of a dialog record with the media anchoring flag set and the encoded media
     `session` stored in it.
     """
-    draft = mutable_copy(
-        copy_with_extension_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, session)
-    )
+    draft = mutable_copy(copy_with_optional_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, session))
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) | FLAG_USES_MEDIA_RELAY)
     return draft
 
@@ -584,9 +583,9 @@ def copy_record_with_quality_stats(new_stats: CallQualityStatsDict, record: byte
     """
     if not new_stats or get_u32(record, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:
         return record
-    stored = read_extension_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY)
-    merged = merge_quality_stats(stored, stats_including_earlier_relays(stored, new_stats))
-    return copy_with_extension_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged)
+    stored = read_optional_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY)
+    merged = merge_quality_stats(stored, add_packet_counts_of_previous_relays(stored, new_stats))
+    return copy_with_optional_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged)
 
 
 def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) -> bytearray:
@@ -594,9 +593,9 @@ def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) 
     `new_stats`.
     """
     merged = merge_quality_stats(
-        read_extension_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY), new_stats
+        read_optional_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY), new_stats
     )
-    record = copy_with_extension_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, b"")
-    draft = mutable_copy(copy_with_extension_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged))
+    record = copy_with_optional_field(record, _DIALOG_FIELD_FOR_MEDIA_SESSION, b"")
+    draft = mutable_copy(copy_with_optional_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged))
     put_u32(draft, FLAGS_OFFSET, get_u32(record, FLAGS_OFFSET) & ~FLAG_USES_MEDIA_RELAY)
     return draft

@@ -11,8 +11,8 @@ class MediaBypass:
     """
 
 
-def configure_media_bypass(worker: WorkerContext, when_unavailable: str) -> None:
+def configure_media_bypass(worker: WorkerContext, action_if_no_relay: str) -> None:
     """Set whether a worker forwards a call without a media relay if no relay accepts it. It does so
-    if the setting `when_unavailable` is "bypass".
+    if the setting `action_if_no_relay` is "bypass".
     """
-    worker.features[MediaBypass] = MediaBypass() if when_unavailable == "bypass" else None
+    worker.features[MediaBypass] = MediaBypass() if action_if_no_relay == "bypass" else None

@@ -11,9 +11,9 @@ from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY, FLAGS_OFFSET
-from proxy.features.media.anchored_fork import create_anchored_fork
+from proxy.features.media.anchored_fork import create_sdp_rewriting_fork
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media.stateless_sdp import rewrite_stateless_sdp
+from proxy.features.media.stateless_sdp import rewrite_sdp_for_stateless_forwarding
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
@@ -29,27 +29,32 @@ class MediaHooks(Feature):
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
 
-    def create_fork(self, forwarding: ForwardingState) -> Any:
+    def create_fork(self, forwarding_state: ForwardingState) -> Any:
         """Return a fork that rewrites SDP, if the call uses a media relay or the request is an
         in-dialog request that may start an SDP exchange. Otherwise return None.
         """
-        dialog = forwarding.dialog
+        dialog = forwarding_state.dialog
         if dialog is None:
             return None
         if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY:
-            return create_anchored_fork(forwarding, dialog)
-        message = forwarding.message
+            return create_sdp_rewriting_fork(forwarding_state, dialog)
+        message = forwarding_state.message
         if dialog.callee_leg_offset >= 0 and (
-            forwarding.is_invite or message.body_end > message.body_start
+            forwarding_state.is_invite or message.body_end > message.body_start
         ):
-            return create_anchored_fork(forwarding, dialog)
+            return create_sdp_rewriting_fork(forwarding_state, dialog)
         return None
 
     def delay_stateless_forwarding(
-        self, message: Message, resume: Callable[[Message], None], receiver: Address | None
+        self,
+        message: Message,
+        resume_callback: Callable[[Message], None],
+        destination: Address | None,
     ) -> bool:
         """Hold an ACK or response back until the media relay has rewritten its SDP."""
-        return rewrite_stateless_sdp(self.worker, message, resume, receiver)
+        return rewrite_sdp_for_stateless_forwarding(
+            self.worker, message, resume_callback, destination
+        )
 
 
 def install_media(worker: WorkerContext, media: MediaAnchor | None) -> None:

@@ -65,7 +65,7 @@ def _rtcp_averages(report: Any) -> CallQualityStatsDict:
     return averages
 
 
-def stats_including_earlier_relays(
+def add_packet_counts_of_previous_relays(
     stored_json: bytes, new_stats: CallQualityStatsDict
 ) -> CallQualityStatsDict:
     """Return a media relay's call statistics `new_stats`, increased by the packet counts of the

@@ -18,7 +18,7 @@ from proxy.dialog.record import dialog_key, find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.blf.subscribe import event_package, requested_expires
 from proxy.features.media.quality import CallQualityStatsDict, merge_quality_stats
-from proxy.features.topology_hiding.b2bua_tags import internal_tag
+from proxy.features.topology_hiding.b2bua_tags import decrypt_tag
 from proxy.features.topology_hiding.call_ids import internal_call_id
 from proxy.sip.message import Message
 
@@ -54,7 +54,7 @@ def _store_quality_report(
     if match is None or not metrics:
         return
     call_id = internal_call_id(signer, match[1])
-    first_tag, second_tag = (internal_tag(signer, tag) for tag in match.groups()[1:])
+    first_tag, second_tag = (decrypt_tag(signer, tag) for tag in match.groups()[1:])
     # some phones swap the tags
     for caller, callee in (
         (second_tag, first_tag),
@@ -62,7 +62,7 @@ def _store_quality_report(
     ):
         dialog = tracker.get_dialog(dialog_key(call_id, caller))
         if dialog is not None and find_leg_offset(dialog.encoded_record, callee) >= 0:
-            dialog.edit_record(
+            dialog.modify_record(
                 partial(
                     _add_reported_quality,
                     reporter=_uri_user_part(message.from_uri),

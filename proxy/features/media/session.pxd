@@ -20,13 +20,13 @@ cdef class MediaSession:
                    packed=bytes)
     cpdef bytes encode(self)
     cpdef bint has_sdp_of_both_parties(self, bytes tag, bytes other_tag) except -1
-    cpdef str media_address_family(self, bytes tag, Address receiver)
+    cpdef str media_address_family(self, bytes party_tag, Address signalling_address)
     @cython.locals(sender_tag=bytes, receiver_tag=bytes)
     cpdef bint carries_sdp_answer(self, Message message) except -1
     @cython.locals(sender_tag=bytes, party_sdp=PartySdp)
     cpdef bytes cached_sdp_answer(self, Message message, bytes sdp)
     @cython.locals(sender_tag=bytes, receiver_tag=bytes, tag=bytes, is_glare=bint)
-    cpdef update_offer_answer_state(self, Message message, bytes received, bytes rewritten)
+    cpdef update_offer_answer_state(self, Message message, bytes received_sdp, bytes rewritten_sdp)
 
 @cython.locals(session=MediaSession, party_sdp=PartySdp, pairs=list, name=bytes, value=bytes)
 cpdef MediaSession decode_media_session(bytes data)

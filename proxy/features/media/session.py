@@ -114,19 +114,20 @@ class MediaSession:
         """Return True if an SDP is stored for both parties."""
         return tag in self.sdp_by_tag and other_tag in self.sdp_by_tag
 
-    def media_address_family(self, tag: bytes, receiver: Address | None) -> str:
-        """Return "IP4" or "IP6" for the media of the party with the tag `tag`, from its SDP. If no
-        SDP tells, the party's signalling address `receiver` decides; without that, the result is
+    def media_address_family(self, party_tag: bytes, signalling_address: Address | None) -> str:
+        """Return "IP4" or "IP6" for the media of the party with the tag `party_tag`, from its SDP.
+        If no SDP tells, the party's signalling address `signalling_address` decides; without that,
+        the result is
         "".
         """
         match = (
-            _ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[tag].received_sdp)
-            if tag in self.sdp_by_tag
+            _ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[party_tag].received_sdp)
+            if party_tag in self.sdp_by_tag
             else None
         )
         if match:
             return match[1].decode()
-        return "" if receiver is None else "IP6" if receiver.is_v6 else "IP4"
+        return "" if signalling_address is None else "IP6" if signalling_address.is_v6 else "IP4"
 
     def would_lose_srtp_keys(self, message: Message, sdp: bytes) -> bool:
         """Return True if this T.38 offer would make the media relay drop the receiver's SRTP keys.
@@ -180,10 +181,10 @@ class MediaSession:
         return party_sdp.rewritten_sdp if self.carries_sdp_answer(message) else b""
 
     def update_offer_answer_state(
-        self, message: Message, received: bytes, rewritten: bytes
+        self, message: Message, received_sdp: bytes, rewritten_sdp: bytes
     ) -> None:
-        """Update the offer/answer state with a message's SDP. `received` is the original SDP, and
-        `rewritten` the media relay's version of it.
+        """Update the offer/answer state with a message's SDP. `received_sdp` is the original SDP,
+        and `rewritten_sdp` the media relay's version of it.
         """
         sender_tag, receiver_tag = sender_receiver_tags(message)
         if self.carries_sdp_answer(message):
@@ -205,7 +206,7 @@ class MediaSession:
                 self.rollback_sdp = self.sdp_by_tag[sender_tag].received_sdp
             self.offerer_tag, self.answerer_tag = sender_tag, b""
         if sender_tag in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_PARTIES_WITH_STORED_SDP:
-            self.sdp_by_tag[sender_tag] = PartySdp(received, rewritten)
+            self.sdp_by_tag[sender_tag] = PartySdp(received_sdp, rewritten_sdp)
 
 
 def decode_media_session(data: bytes) -> MediaSession:

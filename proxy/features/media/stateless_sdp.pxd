@@ -6,8 +6,8 @@ from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
 @cython.locals(dialog=Dialog)
-cpdef bint rewrite_stateless_sdp(
-    WorkerContext worker, Message message, object callback, Address receiver=*) except -1
+cpdef bint rewrite_sdp_for_stateless_forwarding(
+    WorkerContext worker, Message message, object callback, Address destination=*) except -1
 cpdef object get_sdp_rewriter(WorkerContext worker, Dialog dialog)
 @cython.locals(tracker=DialogTracker, dialog=Dialog)
 cdef Dialog _find_message_dialog(WorkerContext worker, Message message)

@@ -17,11 +17,11 @@ from proxy.sip.headers import parse_via
 from proxy.sip.message import Message
 
 
-def rewrite_stateless_sdp(
+def rewrite_sdp_for_stateless_forwarding(
     worker: WorkerContext,
     message: Message,
     callback: Callable[[Message], None],
-    receiver: Address | None = None,
+    destination: Address | None = None,
 ) -> bool:
     """Have the media relay rewrite the SDP of a message that is forwarded without a transaction. If
     the result is True, `callback` is called with the message to forward.
@@ -42,7 +42,7 @@ def rewrite_stateless_sdp(
         media.roll_back_offer(dialog, message)
         return False
     return media.rewrite_sdp(
-        dialog, message, partial(_deliver_rewritten_message, message, callback), receiver
+        dialog, message, partial(_deliver_rewritten_message, message, callback), destination
     )
 
 

@@ -32,7 +32,7 @@ from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
 from proxy.features.path.granted_bindings import (
     copy_register_with_granted_expiry,
-    registrar_without_expiry_limits,
+    copy_registrar_without_limits,
 )
 from proxy.registrar.layout import TARGET_FROM_REGISTRATION_FLAG
 from proxy.registrar.lookup import Target, target_for
@@ -55,19 +55,20 @@ _HOSTPORT_TRANSPORT_PATTERN: Final = rb"([\w.:\[\]-]+)(?:~([a-z]+))?"
 _TRANSPORT_PARAM_PATTERN: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 
-def add_path(forwarding: ForwardingState) -> None:
+def add_path(forwarding_state: ForwardingState) -> None:
     """Add a Path header with flow tokens to a REGISTER.
 
     The registrar then sends requests for the phone through this server.
 
     Registrars reject Path without `Supported: path`, so that header is added if the phone did not
     send it. Such a phone may reject a response that contains Path.
-    `forwarding.strips_path_from_response` is therefore set, which removes Path from the response.
+    `forwarding_state.strips_path_from_response` is therefore set, which removes Path from the
+    response.
     """
-    message = forwarding.message
-    signer, real_address = (
-        forwarding.worker.branch_and_route_signer,
-        forwarding.source.hostport_with_uri_params,
+    message = forwarding_state.message
+    signer, nat_address = (
+        forwarding_state.worker.branch_and_route_signer,
+        forwarding_state.source.hostport_with_uri_params,
     )
     params: list[bytes] = []
     for contact in parse_contacts(message.headers(CONTACT)):
@@ -78,18 +79,20 @@ def add_path(forwarding: ForwardingState) -> None:
                     _FLOW_TOKEN_PATH_PARAM,
                     _PATH_TOKEN_ENCRYPTION_CONTEXT,
                     contact.uri,
-                    real_address,
+                    nat_address,
                 )
             )
             params.append(_build_hostport_path_param(_CONTACT_PATH_PARAM, parse_uri(contact.uri)))
-    listener = forwarding.worker.server_identity.contact_address(forwarding.listener, b"")
+    listener = forwarding_state.worker.server_identity.contact_address(
+        forwarding_state.listener, b""
+    )
     params.append(_build_hostport_path_param(_SOCKET_PATH_PARAM, parse_uri(b"sip:" + listener)))
     if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
         params.append(b";ob")
-    forwarding.path_flow_tokens = b"".join(dict.fromkeys(params))
+    forwarding_state.path_flow_tokens = b"".join(dict.fromkeys(params))
     if b"path" not in [option.lower() for option in message.values(SUPPORTED)]:
-        forwarding.strips_path_from_response = True
-        forwarding.header_changes().add(b"Supported", b"path")
+        forwarding_state.strips_path_from_response = True
+        forwarding_state.header_changes().add(b"Supported", b"path")
 
 
 class EdgeProxy(Feature):
@@ -101,7 +104,7 @@ class EdgeProxy(Feature):
         # the registrar for accepted bindings, with the worker's rules that it was derived from
         self._registrar: tuple[RegistrarRules, Registrar] | None = None
 
-    def target_encoded_in_own_route_entry(self, forwarding: ForwardingState) -> Target | None:
+    def target_from_route_token(self, forwarding_state: ForwardingState) -> Target | None:
         """Return the target for the phone that the flow token in this server's Path entry
         identifies, using the phone's current connection.
 
@@ -109,68 +112,73 @@ class EdgeProxy(Feature):
             RequestRejected: With 430 Flow Failed (RFC 5626 §5.3), if the phone has no open
                 connection, or if the token is invalid and the Request-URI leads back to us.
         """
-        if _FLOW_TOKEN_PATH_PARAM not in forwarding.flow_tokens:
+        if _FLOW_TOKEN_PATH_PARAM not in forwarding_state.flow_tokens:
             return None
-        target = _build_target_from_flow_token(forwarding)
-        if target.received == forwarding.source.hostport_with_uri_params:
+        target = _build_target_from_flow_token(forwarding_state)
+        if target.received == forwarding_state.source.hostport_with_uri_params:
             return None  # the phone itself uses the Path as its route (RFC 5626 §5.3)
-        if forwarding.get_remaining_routes():
-            return _target_behind_proxy(target, forwarding.get_remaining_routes()[0])
+        if forwarding_state.get_remaining_routes():
+            return _target_behind_proxy(target, forwarding_state.get_remaining_routes()[0])
         if not target.received:
-            if forwarding.worker.server_identity.is_ours(parse_uri(target.uri)):
+            if forwarding_state.worker.server_identity.is_ours(parse_uri(target.uri)):
                 raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
             return None
         # like a local contact, so a large request does not try TCP
         target.methods = ALL_METHODS_MASK
-        retarget_if_flow_closed(forwarding, target)
-        if not is_reachable(forwarding.worker, target):
+        retarget_if_flow_closed(forwarding_state, target)
+        if not is_reachable(forwarding_state.worker, target):
             raise RequestRejected("Flow Failed", STATUS_FLOW_FAILED)
         return target
 
-    def on_fork_succeeded(self, forwarding: ForwardingState) -> None:
+    def on_fork_succeeded(self, forwarding_state: ForwardingState) -> None:
         """Store a binding that the registrar has accepted, so that it gets NAT keepalives."""
-        if not forwarding.path_flow_tokens:
+        if not forwarding_state.path_flow_tokens:
             return
-        worker = forwarding.worker
-        if forwarding.source.flow and worker.open_connection_tables is not None:
-            worker.open_connection_tables.mark_registered(forwarding.source.flow)
+        worker = forwarding_state.worker
+        if forwarding_state.source.flow and worker.open_connection_tables is not None:
+            worker.open_connection_tables.mark_flow_as_used_by_registration(
+                forwarding_state.source.flow
+            )
         if self._registrar is None or self._registrar[0] is not worker.registrar.rules:
             self._registrar = (
                 worker.registrar.rules,
-                registrar_without_expiry_limits(worker.registrar),
+                copy_registrar_without_limits(worker.registrar),
             )
-        local_address: Address = worker.server_identity.listeners[forwarding.listener]
+        local_address: Address = worker.server_identity.listeners[forwarding_state.listener]
         with suppress(BadMessage):  # the phone already has its 200
-            response = parse(worker.transaction_layer.last_response(forwarding.message))
-            granted = copy_register_with_granted_expiry(forwarding.message, response)
+            response = parse(worker.transaction_layer.last_response(forwarding_state.message))
+            granted = copy_register_with_granted_expiry(forwarding_state.message, response)
             self._registrar[1].save(
-                granted, forwarding.source, local_address.hostport_with_uri_params, worker.wall_ms
+                granted,
+                forwarding_state.source,
+                local_address.hostport_with_uri_params,
+                worker.wall_ms,
             )
 
 
-def _build_target_from_flow_token(forwarding: ForwardingState) -> Target:
+def _build_target_from_flow_token(forwarding_state: ForwardingState) -> Target:
     """Return the target for the phone that the flow token in this server's Path entry names.
 
     The target has the phone's Contact and real address. The listener that the phone uses becomes
     the request's outgoing listener. Without a valid token, the target is the Request-URI, and
     `Target.received` is empty.
     """
-    signer, tokens = forwarding.worker.branch_and_route_signer, forwarding.flow_tokens
-    for uri in (forwarding.request_uri, *_rebuild_contact_uris_from_path(forwarding)):
+    signer, tokens = forwarding_state.worker.branch_and_route_signer, forwarding_state.flow_tokens
+    for uri in (forwarding_state.request_uri, *_rebuild_contact_uris_from_path(forwarding_state)):
         with suppress(BadMessage):
-            if real_address := nat_address_from_flow_tokens(
+            if nat_address := nat_address_from_flow_tokens(
                 signer, tokens, _FLOW_TOKEN_PATH_PARAM, _PATH_TOKEN_ENCRYPTION_CONTEXT, uri
             ):
                 for endpoint in _parse_hostports_in_path_param(tokens, _SOCKET_PATH_PARAM)[:1]:
-                    forwarding.outgoing_listener = (
-                        forwarding.worker.server_identity.listener_for_route_uri(
-                            parse_uri(b"sip:" + endpoint), forwarding.outgoing_listener
+                    forwarding_state.outgoing_listener = (
+                        forwarding_state.worker.server_identity.listener_for_route_uri(
+                            parse_uri(b"sip:" + endpoint), forwarding_state.outgoing_listener
                         )
                     )
                 target = target_for(uri)
-                target.received = real_address
+                target.received = nat_address
                 return target
-    return target_for(forwarding.request_uri)
+    return target_for(forwarding_state.request_uri)
 
 
 def _target_behind_proxy(phone: Target, route: bytes) -> Target:
@@ -187,19 +195,21 @@ def _target_behind_proxy(phone: Target, route: bytes) -> Target:
     return target
 
 
-def _rebuild_contact_uris_from_path(forwarding: ForwardingState) -> list[bytes]:
+def _rebuild_contact_uris_from_path(forwarding_state: ForwardingState) -> list[bytes]:
     """Return the phone's possible Contact URIs, in case the registrar rewrote the Request-URI.
 
     This server's Path entry lists the host, port and transport of each registered Contact. For each
     of these Contacts, the result has a copy of the Request-URI with that host, port and transport.
     """
-    scheme, _, rest = forwarding.request_uri.partition(b":")
+    scheme, _, rest = forwarding_state.request_uri.partition(b":")
     user, at_sign, rest = rest.rpartition(b"@")
     _, semicolon, params = rest.partition(b";")
     params = _TRANSPORT_PARAM_PATTERN.sub(b"", semicolon + params)
     return [
         scheme + b":" + user + at_sign + endpoint + params
-        for endpoint in _parse_hostports_in_path_param(forwarding.flow_tokens, _CONTACT_PATH_PARAM)
+        for endpoint in _parse_hostports_in_path_param(
+            forwarding_state.flow_tokens, _CONTACT_PATH_PARAM
+        )
     ]
 
 

@@ -43,7 +43,7 @@ _REGISTER_HEADERS_NEEDED_FOR_BINDING: Final = (
 )
 
 
-def registrar_without_expiry_limits(local_registrar: Registrar) -> Registrar:
+def copy_registrar_without_limits(local_registrar: Registrar) -> Registrar:
     """Return a copy of `local_registrar` without limits on expiry or on the number of contacts. It
     uses the same location table and domains, and stores bindings as the upstream registrar granted
     them.

@@ -16,19 +16,19 @@ from typing import TYPE_CHECKING, Final
 from proxy.constants import CALL_PICKUP_IPC_TYPE, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import is_same_tenant
-from proxy.core.targets import target_at_nat_address
+from proxy.core.targets import make_target_behind_nat
 from proxy.core.user import User
-from proxy.dialog.bridge import is_party_present
+from proxy.dialog.bridge import is_party_still_in_call
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import STATE_OFFSET
-from proxy.dialog.nat import caller_real_address
+from proxy.dialog.nat import caller_nat_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
-from proxy.dialog.topology_hiding import hiding_state_of_leg
+from proxy.dialog.topology_hiding import topology_hiding_state_of_leg
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import canonical_uri_host
-from proxy.features.topology_hiding.b2bua_tags import with_external_dialog_ids
+from proxy.features.topology_hiding.b2bua_tags import encrypt_dialog_ids_in_header
 from proxy.features.uac.dialog_requests import find_initial_invites
 from proxy.registrar.layout import TARGET_FROM_3XX_OR_REFER_FLAG
 from proxy.registrar.lookup import Target
@@ -75,7 +75,7 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
     call, caller = call_role.dialog_record, call_role.dialog_record.caller
     phone = (
         _find_registered_contact(worker, call.from_uri, caller.contact)
-        if is_party_present(call, True)
+        if is_party_still_in_call(call, True)
         else None
     )
     if phone is None:
@@ -88,9 +88,9 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
         caller.tag,
         call_role.callee_leg.tag,
     )
-    hiding_state = hiding_state_of_leg(call, call_role.callee_leg)
+    hiding_state = topology_hiding_state_of_leg(call, call_role.callee_leg)
     if hiding_state is not None:
-        replaces = with_external_dialog_ids(
+        replaces = encrypt_dialog_ids_in_header(
             worker.branch_and_route_signer, hiding_state, False, replaces
         )
     request.add_header(b"Replaces", replaces)
@@ -173,10 +173,10 @@ async def _pick_up_by_forking_invite(
     tag = worker.branch_and_route_signer.local_to_tag(message)
     replaces_headers = _REPLACES_HEADERS_TEMPLATE % (message.call_id, message.from_tag, tag)
     contact = remote_target(message)
-    real_address = caller_real_address(message, request.source)
+    nat_address = caller_nat_address(message, request.source)
     # a PBX may be called at its address
-    if not real_address and is_trusted_source(worker, request.source):
-        real_address = (
+    if not nat_address and is_trusted_source(worker, request.source):
+        nat_address = (
             request.source.hostport_with_uri_params
             if canonical_uri_host(contact) == request.source.host
             else b""
@@ -186,7 +186,7 @@ async def _pick_up_by_forking_invite(
     # It is routed to the call's worker by Call-ID, like a datagram (rule R3 in ARCHITECTURE.md).
     socket = worker.server_identity.listeners[request.listener].hostport_with_uri_params
     fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
-    fields += [contact, real_address, replaces_headers]
+    fields += [contact, nat_address, replaces_headers]
     data = CALL_PICKUP_IPC_TYPE.to_bytes(1, "little") + b"\r\n".join(fields)
     if worker.hand_over_to_call_id_owner is None or not worker.hand_over_to_call_id_owner(
         LISTENER_ID_FOR_IPC_MESSAGES, b"", data
@@ -196,19 +196,22 @@ async def _pick_up_by_forking_invite(
     request.reply(480)  # no effect if the phone has cancelled its call
 
 
-def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
+def add_pickup_branch(worker: WorkerContext, encoded_pickup_request: bytes) -> None:
     """Add a branch to the ringing INVITE, addressed to the phone that is picking up the call. This
     runs in the worker that handles that INVITE.
 
-    `data` is the internal message from the worker that handles the pickup request.
+    `encoded_pickup_request` is the internal message from the worker that handles the pickup
+    request.
     """
-    socket, _, _, key, user, contact, real_address, replaces_headers = data.split(b"\r\n", 7)
+    socket, _, _, key, user, contact, nat_address, replaces_headers = encoded_pickup_request.split(
+        b"\r\n", 7
+    )
     target = _find_registered_contact(worker, user, contact)
     if target is None:
-        target = target_at_nat_address(contact, real_address, socket)
-        target.uri_source_flags = 0 if real_address else TARGET_FROM_3XX_OR_REFER_FLAG
+        target = make_target_behind_nat(contact, nat_address, socket)
+        target.uri_source_flags = 0 if nat_address else TARGET_FROM_3XX_OR_REFER_FLAG
     target.headers = replaces_headers
     for invite in find_initial_invites(worker, key):
         fork = invite.fork
         if fork is not None and fork.open_branch_count and not fork.cancelled:
-            fork.start_single_target(target, worker.now)
+            fork.forward_to_target(target, worker.now)

@@ -16,17 +16,17 @@ _ALERT_AND_CALL_INFO_HEADERS = (b"Alert-Info", b"Call-Info")
 _AUTO_ANSWER_PATTERN = re.compile(rb"answer|intercom", re.IGNORECASE)
 
 
-def remove_auto_answer(changes: HeaderChanges) -> int:
+def remove_auto_answer_headers(header_changes: HeaderChanges) -> int:
     """Remove the header values that ask a phone to answer automatically, but keep icons and ring
     tones. Return the number of header lines changed.
     """
-    removed = sum(changes.remove(name) for name in _AUTO_ANSWER_HEADERS)
-    edits = dict(changes.line_edits)
+    removed = sum(header_changes.remove(name) for name in _AUTO_ANSWER_HEADERS)
+    edits = dict(header_changes.line_edits)
     for name in _ALERT_AND_CALL_INFO_HEADERS:
-        for index in changes.message.header_indexes_by_name(name):
-            values = split_commas(edits.get(index, changes.message.value(index)) or b"")
+        for index in header_changes.message.header_indexes_by_name(name):
+            values = split_commas(edits.get(index, header_changes.message.value(index)) or b"")
             remaining = [value for value in values if not _AUTO_ANSWER_PATTERN.search(value)]
             if len(remaining) < len(values):
-                changes.set_line_value(index, b", ".join(remaining) or None)
+                header_changes.set_line_value(index, b", ".join(remaining) or None)
                 removed += 1
     return removed

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from proxy.limits.bounds import MAX_DIALPLAN_NUMBER_BYTES
-from proxy.sip.grammar import as_bytes, as_text
+from proxy.sip.grammar import as_bytes, ensure_str
 
 MATCH_EQUAL: Final = 0  # match_op
 MATCH_REGEX: Final = 1
@@ -42,7 +42,7 @@ _POSIX_CLASSES: Final = {  # POSIX classes inside [ ], which Python would read a
 DatabaseRow = Sequence[bytes | None]
 
 
-class Translation(NamedTuple):
+class NumberTranslationResult(NamedTuple):
     """The result of a dialplan translation: the new number and the rule's attributes."""
 
     number: bytes
@@ -62,7 +62,7 @@ class DialplanRule(NamedTuple):
     replacement: str
     attrs: str
 
-    def apply(self, number: str) -> Translation | None:
+    def apply(self, number: str) -> NumberTranslationResult | None:
         """Return the translated number, or None if `substitution_pattern` does not match it."""
         result = self.replacement or number
         if self.substitution_pattern is not None and self.replacement:
@@ -70,7 +70,7 @@ class DialplanRule(NamedTuple):
             if match is None:
                 return None
             result = _BACKREFERENCE_PATTERN.sub(lambda group: match[int(group[1])] or "", result)
-        return Translation(as_bytes(result), as_bytes(self.attrs))
+        return NumberTranslationResult(as_bytes(result), as_bytes(self.attrs))
 
 
 class DialplanRuleSet:
@@ -119,10 +119,10 @@ class Dialplan:
         """Replace all dial plan rules with the `dialplan` table rows `rows`, counting and skipping
         invalid rows.
         """
-        for _ in self.replace_rules_in_steps(rows):
+        for _ in self.load_rows_incrementally(rows):
             pass
 
-    def replace_rules_in_steps(self, rows: Iterable[DatabaseRow]) -> Iterator[None]:
+    def load_rows_incrementally(self, rows: Iterable[DatabaseRow]) -> Iterator[None]:
         """Replace all dial plan rules with `rows`, as a generator that yields after each batch.
 
         The worker can do other work between batches. The old rules apply until the generator ends.
@@ -148,11 +148,11 @@ class Dialplan:
         self.bad_row_count = invalid_count
         self.bad_row_errors = errors
 
-    def translate(self, number: str | bytes, plan: int) -> Translation | None:
+    def translate(self, number: str | bytes, plan: int) -> NumberTranslationResult | None:
         """Translate `number` with the dial plan whose `dpid` is `plan`. Return None if no rule
         matches or the number is too long.
         """
-        rules, text = self._rule_sets_by_dpid.get(plan), as_text(number)
+        rules, text = self._rule_sets_by_dpid.get(plan), ensure_str(number)
         if rules is None or len(text) > MAX_DIALPLAN_NUMBER_BYTES:
             return None
         rule = rules.find_rule(text)

@@ -26,7 +26,7 @@ class CustomCounters(Protocol):
     has declared.
     """
 
-    def count(self, name: str, by: int) -> None:
+    def increment(self, name: str, amount: int) -> None:
         """Increase a custom counter; raise KeyError if its name is not declared."""
 
 

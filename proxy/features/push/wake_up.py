@@ -23,7 +23,7 @@ from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.errors import ShmError
-from proxy.features.home_nodes.forwarding import HomeNodeRouter
+from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.lookups.http_lookup import (
     PUSH_NOTIFICATION_URL_MARKER,
     HttpLookupClient,
@@ -85,7 +85,7 @@ class BranchAwaitingPush(TimerOwner):
         self.waiting_since = now
         self.deadline = 0.0
         self.stored_request_key = b""
-        # commit stamp of the user's location record at the last poll
+        # CAS token of the user's location record at the last poll
         self.location_record_version = 0
         self.caller_id_for_push: dict[str, str] = {}
 
@@ -102,11 +102,11 @@ class BranchAwaitingPush(TimerOwner):
             if not self.notifier.poll_registration(self, now):
                 self.is_done_waiting = True
 
-    def resume(self, pending: AsyncOperation) -> None:
-        """Handle the response to the HTTP request `pending`, which sent the push notification, or
+    def resume(self, operation: AsyncOperation) -> None:
+        """Handle the response to the HTTP request `operation`, which sent the push notification, or
         its timeout.
         """
-        self.notifier.on_push_response(self, pending.outcome())
+        self.notifier.on_push_response(self, operation.outcome())
 
 
 class PushNotifier(Feature):
@@ -180,7 +180,7 @@ class PushNotifier(Feature):
             self.worker.counters.add(counter_ids.PUSH_NOTIFICATIONS_FAILED, 1)
             return False
         waiting_branch.stored_request_key, waiting_branch.deadline = key, now + expires_at - now_s
-        waiting_branch.caller_id_for_push = push_caller_fields(forwarding)
+        waiting_branch.caller_id_for_push = caller_id_for_push_notification(forwarding)
         if not stored_expiry:
             self._send_push(waiting_branch, _PUSH_EVENT_BY_METHOD[waiting_branch.request.method])
         return True
@@ -284,10 +284,10 @@ class PushNotifier(Feature):
         """
         worker, push_client = self.worker, waiting_branch.push_contact
         table = worker.registrar.location_table
-        commit_stamp = table.read_with_commit_stamp(push_client.aor)[1]
-        if commit_stamp == waiting_branch.location_record_version:
+        cas_token = table.read_with_cas_token(push_client.aor)[1]
+        if cas_token == waiting_branch.location_record_version:
             return None
-        waiting_branch.location_record_version = commit_stamp
+        waiting_branch.location_record_version = cas_token
         for target in lookup(table, push_client.aor, "", worker.wall):
             new_push_client = target.push_notification_data
             if (
@@ -305,9 +305,9 @@ class PushNotifier(Feature):
         that node.
         """
         worker, fork = self.worker, cast("Fork", waiting_branch.branch.fork)
-        if HomeNodeRouter in worker.features:
+        if RegistrarNodeRouter in worker.features:
             called_uri = fork.forwarding.request_uri
-            target = worker.features[HomeNodeRouter].home_node_target_for_pushed_phone(
+            target = worker.features[RegistrarNodeRouter].build_target_after_push_wakeup(
                 waiting_branch.request, called_uri, phone
             )
             if target is not None:
@@ -368,9 +368,9 @@ class PushNotifier(Feature):
         return False
 
 
-def push_caller_fields(forwarding: ForwardingState) -> dict[str, str]:
+def caller_id_for_push_notification(forwarding_state: ForwardingState) -> dict[str, str]:
     """Return the caller's URI and display name for a push; empty if they are withheld."""
-    message, changes = forwarding.message, forwarding.pending_header_changes
+    message, changes = forwarding_state.message, forwarding_state.pending_header_changes
     changed_from = changes.changed_value(FROM) if changes is not None else b""
     address = parse_name_addr(changed_from or message.value(message.first_header_index(FROM)))
     if asks_for_identity_privacy(message, changes) or is_anonymous_uri(parse_uri(address.uri)):

@@ -6,10 +6,10 @@ import re
 from typing import TYPE_CHECKING
 
 from proxy.core.fork import Fork
-from proxy.core.relay_outcome import RelayOutcome
+from proxy.core.relay_future import RelayFuture
 from proxy.dialog.decoded import DialogRecord
 from proxy.errors import BadMessage
-from proxy.features.media.anchored_fork import AnchoredFork
+from proxy.features.media.anchored_fork import SdpRewritingFork
 from proxy.features.toll_fraud.payers import user_for_aor
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target
@@ -27,8 +27,8 @@ _REASON_PARAM_PATTERN = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IG
 
 
 async def follow_redirect(
-    request: ProxyRequest, outcome: RelayOutcome | GatewayResult, max_redirects: int
-) -> RelayOutcome | GatewayResult:
+    request: ProxyRequest, outcome: RelayFuture | GatewayResult, max_redirects: int
+) -> RelayFuture | GatewayResult:
     """Forward a call to the Contact of a registered phone's 3xx response, and return the new
     outcome. This implements `request.follow()`.
 
@@ -55,7 +55,7 @@ async def follow_redirect(
 
 async def _route_redirected(
     request: ProxyRequest, new_uri: bytes, owner: bytes, diversion_header: bytes, max_redirects: int
-) -> RelayOutcome | GatewayResult:
+) -> RelayFuture | GatewayResult:
     """Run the routing policy for the new URI from a 3xx response.
 
     The forwarded call counts as made by `owner`, the user whose phone sent the 3xx. If the
@@ -108,7 +108,7 @@ def _message_before_media_relay(request: ProxyRequest) -> Message:
     made to the SDP are included.
     """
     fork, message = request.fork, request.forwarding.message
-    if isinstance(fork, AnchoredFork) and message in fork.rewritten_offers.values():
+    if isinstance(fork, SdpRewritingFork) and message in fork.rewritten_offers.values():
         return fork.original_request
     return message
 
@@ -121,7 +121,7 @@ def _record_forwarding_user(request: ProxyRequest, user: bytes) -> None:
         return True
 
     if request.dialog is not None:
-        request.dialog.edit_record(store_user)
+        request.dialog.modify_record(store_user)
 
 
 def _next_redirect_uri(
@@ -184,10 +184,10 @@ def _find_redirector_and_suppress_3xx(fork: Fork | None, first_branch: int) -> T
     return best.target if is_redirect and best.target.aor else None
 
 
-def _outcome_without_forwarding(status: int) -> RelayOutcome:
-    """Return the result of a request that was not forwarded: a `RelayOutcome` that a policy can
+def _outcome_without_forwarding(status: int) -> RelayFuture:
+    """Return the result of a request that was not forwarded: a `RelayFuture` that a policy can
     await and that already has the final status code `status`.
     """
-    outcome = RelayOutcome()
+    outcome = RelayFuture()
     outcome.end(status)
     return outcome

@@ -24,9 +24,9 @@ from proxy.limits.counters import (
 from proxy.registrar.binding import decode_bindings
 from proxy.registrar.record import binding_count
 from proxy.registrar.save import RegisterResult
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.process_table import Counters
-from proxy.storage.rejected_writes import RejectedWritesCache, aor_change_hash
+from proxy.storage.rejected_writes import RejectedWritesCache, hash_aor_and_version
 from proxy.versions.hlc import HybridClock
 
 
@@ -37,8 +37,8 @@ class LocationTableInterface(Protocol):
 
     ring_position_of_last_write: int
 
-    def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-        """Return an AoR's record and its commit stamp, a number that changes with every write of
+    def read_with_cas_token(self, key: bytes) -> tuple[bytes | None, int]:
+        """Return an AoR's record and its CAS token, a number that changes with every write of
         the record.
         """
 
@@ -51,7 +51,7 @@ class DelayedRegisterResponses(Feature):
 
     def __init__(
         self,
-        table_change_ring: TableChangeRing,
+        table_change_ring: ChangeLogRingBuffer,
         storage_process_reader_index: int,
         max_wait_s: float,
         max_queue_length: int,
@@ -153,7 +153,9 @@ class DelayedRegisterResponses(Feature):
         """
         if position <= self.rejected_writes.complete_from_ring_position:
             self._reply_503(request)
-        elif aor_change_hash(result.aor, version) in self.rejected_writes.rejected_change_hashes:
+        elif (
+            hash_aor_and_version(result.aor, version) in self.rejected_writes.rejected_change_hashes
+        ):
             request.send_response(500, reason_phrase(500), b"", b"")
         else:
             return False
@@ -167,7 +169,7 @@ def _newest_binding_version(
     request: ServerRequest, result: RegisterResult, table: LocationTableInterface
 ) -> int:
     """Return the newest version among the bindings with this REGISTER's Call-ID, or 0."""
-    record = table.read_with_commit_stamp(result.aor)[0]
+    record = table.read_with_cas_token(result.aor)[0]
     if record is None or binding_count(record) < 0:
         return 0
     versions = [

@@ -37,12 +37,12 @@ class _PendingRegisterSave:
         self.location_client = location_client
         self.request = request
 
-    def resume(self, pending: AsyncOperation) -> None:
+    def resume(self, operation: AsyncOperation) -> None:
         """Respond to the REGISTER once the storage process has saved its bindings.
 
         That process also builds the response. If it failed or timed out, the response is 503.
         """
-        request, result = self.request, pending.result
+        request, result = self.request, operation.result
         if result and result.status == 0 and result.rows:
             status, reason, headers = result.rows[0]
             request.send_response(int(status), reason, headers, b"")
@@ -65,12 +65,12 @@ class _PendingLocationFetch:
         self.policy = policy
         self.aor_key = aor_key
 
-    def resume(self, pending: AsyncOperation) -> None:
+    def resume(self, operation: AsyncOperation) -> None:
         """Handle the result of the database query for the Request-URI's bindings.
 
         Cache the bindings and start the policy, or reply 503 if the query failed.
         """
-        result = pending.result
+        result = operation.result
         if not result or result.status != 0:
             self.location_client.reply_unavailable(self.request)
             return
@@ -156,7 +156,7 @@ class SqlOnlyLocationClient(Feature):
             self.cache_expiry_by_key[key] = self.worker.now + _LOCATION_RECORD_CACHE_TTL_S
             self.cache_expiry_by_key.move_to_end(key)
         try:
-            commit_location_record(table, key, table.read_with_commit_stamp(key)[1], payload)
+            commit_location_record(table, key, table.read_with_cas_token(key)[1], payload)
         except ShmError:
             self.worker.registrar.error_counts.table_full_errors += 1
 
@@ -167,7 +167,7 @@ class SqlOnlyLocationClient(Feature):
         table = self.worker.registrar.location_table
         while self.cache_expiry_by_key and next(iter(self.cache_expiry_by_key.values())) <= now:
             key, _ = self.cache_expiry_by_key.popitem(last=False)
-            table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
+            table.commit(key, table.read_with_cas_token(key)[1], None, 0, 0)
 
     def reply_unavailable(self, request: ServerRequest) -> None:
         """Reply 503 because the database is slow or down."""

@@ -90,7 +90,7 @@ class SignerCertificateCache:
         A separate process, `lookups`, downloads and validates it, so that the worker does not
         block. Raise VerificationError if that fails.
         """
-        request.count_async_operation()
+        request.enforce_async_operation_limit()
         response: HttpResult = await self._http_lookup_function(CERTIFICATE_LOOKUP_URL_PREFIX + url)
         if response.failure:
             detail = f"the certificate cannot be fetched: {response.failure}"

@@ -30,9 +30,9 @@ def create_signer(key: ec.EllipticCurvePrivateKey) -> Callable[[bytes], bytes]:
     return sign
 
 
-def create_signature_verifier(point: bytes) -> Callable[[bytes, bytes], bool]:
+def create_signature_verifier(public_key_point: bytes) -> Callable[[bytes, bytes], bool]:
     """Return a function that checks (data, signature) against a public key in X9.62 form."""
-    key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
+    key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), public_key_point)
 
     def is_valid(data: bytes, signature: bytes) -> bool:
         if len(signature) != 2 * _SIGNATURE_INTEGER_BYTES:

@@ -176,7 +176,7 @@ class StirShakenCallState(TimerOwner):
         }
         if fields != self.cdr_fields_stored_in_dialog:
             self.cdr_fields_stored_in_dialog = fields
-            dialog.update_extensions(lambda record: fields)
+            dialog.update_optional_fields(lambda record: fields)
 
     def _current_uri_and_headers(self) -> object:
         forwarding = self.request.forwarding
@@ -195,15 +195,18 @@ class StirShaken(Feature):
         self.verifier: VerificationService | None = None
         self.call_states_by_invite: dict[ForwardingState, StirShakenCallState] = {}
 
-    def attach_hooks(self, features: FeatureRegistry) -> None:
+    def attach_hooks(self, feature_registry: FeatureRegistry) -> None:
         """Register this feature's routing hooks, and move it to the front of
-        `features.hooks_for_create_fork`.
+        `feature_registry.hooks_for_create_fork`.
 
         The `create_fork` hooks are called only until one of them creates a fork. In a later
         position, this feature's hook might never be called.
         """
-        super().attach_hooks(features)
-        features.hooks_for_create_fork = (self, *features.hooks_for_create_fork[:-1])
+        super().attach_hooks(feature_registry)
+        feature_registry.hooks_for_create_fork = (
+            self,
+            *feature_registry.hooks_for_create_fork[:-1],
+        )
 
     def get_or_create_call_state(self, request: ProxyRequest) -> StirShakenCallState:
         """Return the STIR/SHAKEN state of an INVITE, creating it on first use."""
@@ -230,13 +233,13 @@ class StirShaken(Feature):
         else:
             call.update_cdr()
 
-    def create_fork(self, forwarding: ForwardingState) -> None:
+    def create_fork(self, forwarding_state: ForwardingState) -> None:
         """Store the STIR/SHAKEN CDR fields in the call's dialog record.
 
         Despite its name, this method creates no fork. It uses the `create_fork` routing hook only
         because that runs when the INVITE is first forwarded. Automatic dialog tracking does not
         create the record before then.
         """
-        call = self.call_states_by_invite.get(forwarding)
+        call = self.call_states_by_invite.get(forwarding_state)
         if call is not None:
             call.update_cdr()

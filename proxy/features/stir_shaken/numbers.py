@@ -67,47 +67,51 @@ def _split_addresses(lines: list[bytes]) -> list[bytes]:
     return values
 
 
-def asserted_identities(forwarding: ForwardingState) -> list[bytes]:
+def asserted_identities(forwarding_state: ForwardingState) -> list[bytes]:
     """Return the P-Asserted-Identity values after the policy's changes."""
-    changes = forwarding.pending_header_changes
+    changes = forwarding_state.pending_header_changes
     if changes is None or not (changes.lines_to_insert or changes.line_edits):
-        lines = forwarding.message.headers(P_ASSERTED_IDENTITY)
+        lines = forwarding_state.message.headers(P_ASSERTED_IDENTITY)
     else:
         lines = changes.values_after_changes(ASSERTED_IDENTITY_HEADER_NAME)
     return _split_addresses(lines) if lines else lines
 
 
-def calling_number(forwarding: ForwardingState) -> str:
+def calling_number(forwarding_state: ForwardingState) -> str:
     """Return the number in P-Asserted-Identity, else in From, after the policy's changes."""
-    for value in asserted_identities(forwarding):
+    for value in asserted_identities(forwarding_state):
         if number := number_in_name_addr(value):
             return number
     new_value = (
         b""
-        if forwarding.pending_header_changes is None
-        else forwarding.pending_header_changes.changed_value(FROM)
+        if forwarding_state.pending_header_changes is None
+        else forwarding_state.pending_header_changes.changed_value(FROM)
     )
     return (
-        number_in_name_addr(new_value) if new_value else number_in_uri(forwarding.message.from_uri)
+        number_in_name_addr(new_value)
+        if new_value
+        else number_in_uri(forwarding_state.message.from_uri)
     )
 
 
-def received_calling_number(forwarding: ForwardingState) -> str:
+def received_calling_number(forwarding_state: ForwardingState) -> str:
     """Return the number in P-Asserted-Identity, else in From, as the request was received."""
-    for value in _split_addresses(forwarding.message.headers(P_ASSERTED_IDENTITY)):
+    for value in _split_addresses(forwarding_state.message.headers(P_ASSERTED_IDENTITY)):
         if number := number_in_name_addr(value):
             return number
-    return number_in_uri(forwarding.message.from_uri)
+    return number_in_uri(forwarding_state.message.from_uri)
 
 
-def called_number(forwarding: ForwardingState) -> str:
+def called_number(forwarding_state: ForwardingState) -> str:
     """Return the number in To, else in the Request-URI, after the policy's changes."""
     new_value = (
         b""
-        if forwarding.pending_header_changes is None
-        else forwarding.pending_header_changes.changed_value(TO)
+        if forwarding_state.pending_header_changes is None
+        else forwarding_state.pending_header_changes.changed_value(TO)
     )
     number = (
-        number_in_name_addr(new_value) if new_value else number_in_uri(forwarding.message.to_uri)
+        number_in_name_addr(new_value)
+        if new_value
+        else number_in_uri(forwarding_state.message.to_uri)
     )
-    return number or number_in_uri(forwarding.request_uri)
+    return number or number_in_uri(forwarding_state.request_uri)

@@ -116,10 +116,10 @@ def follow_diversions(
     return destinations, unlinked
 
 
-def _is_called_number_in(forwarding: ForwardingState, numbers: list[str]) -> bool:
+def _is_called_number_in(forwarding_state: ForwardingState, numbers: list[str]) -> bool:
     """Return True if the request's called number is in `numbers`, either as received or as changed
     by the policy.
     """
-    message = forwarding.message
+    message = forwarding_state.message
     received = number_in_uri(message.to_uri) or number_in_uri(message.request_uri)
-    return received in numbers or called_number(forwarding) in numbers
+    return received in numbers or called_number(forwarding_state) in numbers

@@ -38,14 +38,14 @@ _VERSTAT_PARAM_PATTERN: Final = re.compile(
 )
 
 
-def set_verstat(forwarding: ForwardingState, number: str, verstat: str) -> None:
+def set_verstat(forwarding_state: ForwardingState, number: str, verstat: str) -> None:
     """Replace all received `verstat` parameters in a request with this server's result.
 
     `verstat` is added to each P-Asserted-Identity URI that has the calling `number`. If there is no
     such URI, it is added to From. An asserted identity with another number gets no `verstat`,
     because the result does not apply to that number.
     """
-    changes, message = forwarding.header_changes(), forwarding.message
+    changes, message = forwarding_state.header_changes(), forwarding_state.message
     current = changes.changed_value(FROM) or message.value(message.first_header_index(FROM))
     sender = current
     if changes.lines_to_insert or changes.line_edits or _may_contain_verstat(message.data):
@@ -55,7 +55,7 @@ def set_verstat(forwarding: ForwardingState, number: str, verstat: str) -> None:
             cleaned = [_without_verstat(line) for line in lines]
             if cleaned != lines:
                 _replace_header(changes, name, cleaned)
-    identities = asserted_identities(forwarding)
+    identities = asserted_identities(forwarding_state)
     marked = [
         _with_verstat(identity, verstat)
         if number and number_in_name_addr(identity) == number
@@ -67,7 +67,7 @@ def set_verstat(forwarding: ForwardingState, number: str, verstat: str) -> None:
     else:
         sender = _with_verstat(sender, verstat)
     if sender != current:
-        forwarding.rewrite_dialog_header(FROM, sender)
+        forwarding_state.rewrite_dialog_header(FROM, sender)
 
 
 def _without_verstat(value: bytes) -> bytes:

@@ -57,13 +57,13 @@ class StoredRequest(NamedTuple):
     raw_message: bytes
     is_fallback_response: bool = False  # `raw_message` is a response for `source_sockaddr`
 
-    def to_binding(self) -> Binding:
+    def encode_in_location_table_format(self) -> Binding:
         """Encode the request as a `Binding`, because the table of stored requests uses the location
         table's format.
         """
         binding = Binding(_DUMMY_CONTACT_FOR_STORED_REQUESTS)
         binding.expires_at, binding.origin_node = self.expires_at, self.owner_node
-        binding.extension_fields = {
+        binding.optional_fields = {
             b"by": b"%d %d" % (self.owner_pid, self.listener),
             # Earlier versions ignore a row without "data".
             b"response" if self.is_fallback_response else b"data": self.raw_message,
@@ -79,7 +79,7 @@ def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
     if payload is None or binding_count(payload) < 1:
         return None
     binding = decode_bindings(payload)[0]
-    extensions = binding.extension_fields
+    extensions = binding.optional_fields
     message = extensions.get(b"data", extensions.get(b"response"))
     if message is None:
         return None
@@ -109,20 +109,20 @@ class RequestStore(Feature):
         self.shared_request_table = shared_request_table
         self.worker_pid = worker_pid
 
-    def on_invite_still_ringing(self, forwarding: ForwardingState, deadline: int) -> bytes:
+    def on_invite_still_ringing(self, forwarding_state: ForwardingState, deadline: int) -> bytes:
         """Store a ringing INVITE until `deadline`, so that another worker can run its policy again
         after a crash (rule R22 in ARCHITECTURE.md).
 
         Return the key under which it is stored, or empty bytes if it could not be stored.
         """
-        key = stored_request_key(forwarding.message)
-        return key if self.store(key, forwarding, deadline) else b""
+        key = stored_request_key(forwarding_state.message)
+        return key if self.store(key, forwarding_state, deadline) else b""
 
-    def on_ringing_ended(self, key: bytes) -> None:
+    def on_ringing_ended(self, invite_key: bytes) -> None:
         """Remove a stored INVITE once the policy is no longer waiting for its branches."""
-        self.remove(key)
+        self.remove(invite_key)
 
-    def on_policy_waits_after_failure(self, fork: Fork) -> bytes:
+    def on_policy_suspended_after_failure(self, fork: Fork) -> bytes:
         """Store the response that the caller gets if this worker crashes while the policy waits.
 
         Return the key under which it is stored, or empty bytes if it was not stored.
@@ -142,15 +142,18 @@ class RequestStore(Feature):
             is_fallback_response=True,
         )
         key = _fallback_response_key(row)
-        return key if self._write(key, row.to_binding()) else b""
+        return key if self._write(key, row.encode_in_location_table_format()) else b""
 
-    def on_policy_wait_ended(self, key: bytes) -> None:
+    def on_policy_resumed_after_failure(self, invite_key: bytes) -> None:
         """Remove a fallback response once the messages that replace it have been sent."""
         self.worker.transaction_layer.timers.start(
-            self.worker.now, _NEXT_ITERATION_DELAY_S, _DelayedRemoval(self, key), 0
+            self.worker.now,
+            _NEXT_ITERATION_DELAY_S,
+            _StoredRequestRemovalTimer(self, invite_key),
+            0,
         )
 
-    def send_fallback_response(self, row: StoredRequest) -> None:
+    def send_stored_failure_response(self, row: StoredRequest) -> None:
         """Send a stored fallback response and remove it, unless this worker has stored it."""
         worker = self.worker
         is_own = (row.owner_node, row.owner_pid) == (worker.registrar.rules.node, self.worker_pid)
@@ -158,25 +161,25 @@ class RequestStore(Feature):
             worker.transaction_layer.send_stateless(
                 row.raw_message, address_from_sockaddr(row.source_sockaddr), row.listener
             )
-            self.on_policy_wait_ended(_fallback_response_key(row))
+            self.on_policy_resumed_after_failure(_fallback_response_key(row))
 
     def stored_request_expiry(self, key: bytes) -> int:
         """Return the expiry time of an already stored request, or 0 if it is not stored."""
-        row = _decode_stored_request(self.shared_request_table.read_with_commit_stamp(key)[0])
+        row = _decode_stored_request(self.shared_request_table.read_with_cas_token(key)[0])
         return row.expires_at if row is not None else 0
 
-    def store(self, key: bytes, forwarding: ForwardingState, expires_at: int) -> bool:
+    def store(self, key: bytes, forwarding_state: ForwardingState, expires_at: int) -> bool:
         """Store a request until the wall-clock second `expires_at`; return False if that fails."""
-        origin, source = self.worker.registrar.rules.node, forwarding.source
-        data = forwarding.message.data
+        origin, source = self.worker.registrar.rules.node, forwarding_state.source
+        data = forwarding_state.message.data
         row = StoredRequest(
-            expires_at, origin, self.worker_pid, forwarding.listener, source.sockaddr, data
+            expires_at, origin, self.worker_pid, forwarding_state.listener, source.sockaddr, data
         )
-        return self._write(key, row.to_binding())
+        return self._write(key, row.encode_in_location_table_format())
 
     def remove(self, key: bytes) -> None:
         """Expire a stored request now, so that its removal is replicated to other nodes."""
-        if self.shared_request_table.read_with_commit_stamp(key)[0] is not None:
+        if self.shared_request_table.read_with_cas_token(key)[0] is not None:
             tombstone = Binding(_DUMMY_CONTACT_FOR_STORED_REQUESTS)
             tombstone.expires_at, tombstone.origin_node = (
                 self.worker.wall,
@@ -195,20 +198,20 @@ class RequestStore(Feature):
             return commit_bindings(
                 self.shared_request_table,
                 key,
-                self.shared_request_table.read_with_commit_stamp(key)[1],
+                self.shared_request_table.read_with_cas_token(key)[1],
                 [binding],
             )
         except ShmError:
             return False
 
-    def delete_expired_requests(self, cutoffs: BindingExpiryCutoffs) -> None:
+    def delete_expired_requests(self, expiry_cutoffs: BindingExpiryCutoffs) -> None:
         """Delete the requests that were stored for crash recovery and have expired."""
         for keys in iter_batches(
-            partial(self.shared_request_table.scan_expired, cutoffs.now), ROWS_PER_SCAN_BATCH
+            partial(self.shared_request_table.scan_expired, expiry_cutoffs.now), ROWS_PER_SCAN_BATCH
         ):
             for key in keys:
                 try:
-                    expire_bindings(self.shared_request_table, key, cutoffs)
+                    expire_bindings(self.shared_request_table, key, expiry_cutoffs)
                 except ShmError:
                     continue
 
@@ -223,16 +226,16 @@ class RequestStore(Feature):
         return rows
 
 
-class _DelayedRemoval(TimerOwner):
+class _StoredRequestRemovalTimer(TimerOwner):
     """A timer that removes a row of a `RequestStore`, unless the row has been written again."""
 
     def __init__(self, store: RequestStore, key: bytes) -> None:
         self.store, self.key = store, key
-        self.row = store.shared_request_table.read_with_commit_stamp(key)
+        self.row = store.shared_request_table.read_with_cas_token(key)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Remove the row if it is unchanged."""
-        if self.store.shared_request_table.read_with_commit_stamp(self.key) == self.row:
+        if self.store.shared_request_table.read_with_cas_token(self.key) == self.row:
             self.store.remove(self.key)
 
 

@@ -2,8 +2,10 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.forwarding cimport ForwardingState
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.record cimport read_dialog_string, read_leg_string
-from proxy.features.toll_fraud.protected cimport ProtectedAddresses, canonical_address_host
+from proxy.dialog.record cimport read_dialog_string, read_leg_field
+from proxy.features.toll_fraud.protected cimport (
+    GatewayAndTrustedAddresses, normalize_host_of_address,
+)
 from proxy.registrar.lookup cimport Target
 from proxy.shm.packed cimport get_u32
 from proxy.sip.address cimport Address
@@ -19,22 +21,24 @@ cdef int TARGET_FROM_3XX_OR_REFER_FLAG
 cdef int TARGET_FROM_UNSIGNED_ROUTE_FLAG
 
 cpdef bint is_destination_allowed(
-    ForwardingState forwarding, Target target, Address address
+    ForwardingState forwarding_state, Target target, Address address
 ) except -1
-@cython.locals(protected=ProtectedAddresses)
-cpdef bint is_toll_fraud_protected_address(WorkerContext worker, Address address) except -1
+@cython.locals(protected=GatewayAndTrustedAddresses)
+cpdef bint is_gateway_or_trusted_address(WorkerContext worker, Address address) except -1
 @cython.locals(dialog=Dialog, method=str, payload=bytes, leg=Py_ssize_t, seen_at=bytes,
                source=bytes, is_verified=bint, is_party=bint)
 cdef bint _is_address_allowed_for_dialog(
-    ForwardingState forwarding, Target target, Address address
+    ForwardingState forwarding_state, Target target, Address address
 ) except -1
 cdef bint _reinvite_dials_new_number(Dialog dialog, bytes request_uri) except -1
 @cython.locals(message=Message)
-cdef bint _route_proves_recipient_is_trusted(ForwardingState forwarding) except -1
+cdef bint _route_proves_recipient_is_trusted(ForwardingState forwarding_state) except -1
 cdef bint _is_address_allowed_for_party(
     WorkerContext worker, bytes party_address, Address address, str method) except -1
 @cython.locals(message=Message, tokens=bytes)
-cpdef bytes trusted_party_route_params(ForwardingState forwarding, bint caller, bint callee)
+cpdef bytes build_route_params_for_trusted_parties(
+    ForwardingState forwarding_state, bint is_caller_trusted, bint is_callee_trusted
+)
 cdef bytes _signed_trusted_host_route_param(
-    ForwardingState forwarding, bytes name, bytes caller_tag
+    ForwardingState forwarding_state, bytes name, bytes caller_tag
 )

@@ -21,7 +21,7 @@ from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
-from proxy.core.signing.flow_token import callee_contact_token
+from proxy.core.signing.flow_token import sign_callee_contact
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
@@ -32,16 +32,16 @@ from proxy.dialog.layout import (
     LEG_DESTINATION_INDEX,
     SOURCE_ADDRESS_INDEX,
 )
-from proxy.dialog.record import read_dialog_string, read_leg_string
+from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.rejection_sources import REJECTED_FORBIDDEN_TARGET
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.home_nodes.forwarding import PLACEHOLDER_DIALOG_ID
 from proxy.features.toll_fraud.protected import (
-    ProtectedAddresses,
-    canonical_address_host,
+    GatewayAndTrustedAddresses,
     canonical_host,
     canonical_uri_host,
+    normalize_host_of_address,
 )
 from proxy.features.toll_fraud.reporting import log_denied_request
 from proxy.limits.counters import REQUESTS_TO_FORBIDDEN_TARGETS
@@ -70,14 +70,16 @@ _TRUSTED_CALLEE_ROUTE_PARAM: Final = b";callee-trusted="
 _DIALLED_NUMBER_PATTERN: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 
 
-def is_destination_allowed(forwarding: ForwardingState, target: Target, address: Address) -> bool:
+def is_destination_allowed(
+    forwarding_state: ForwardingState, target: Target, address: Address
+) -> bool:
     """Return True if toll fraud protection allows the request to be sent to `address`.
 
     If not, the denial is logged and counted, and `target` is marked as denied.
     """
-    worker = forwarding.worker
-    if not is_toll_fraud_protected_address(worker, address) and not _uri_has_gateway_host_name(
-        worker, forwarding.next_hop(target).raw
+    worker = forwarding_state.worker
+    if not is_gateway_or_trusted_address(worker, address) and not _uri_has_gateway_host_name(
+        worker, forwarding_state.next_hop(target).raw
     ):
         return True
     if target.uri_source_flags == TARGET_FROM_REGISTRATION_FLAG:
@@ -87,14 +89,14 @@ def is_destination_allowed(forwarding: ForwardingState, target: Target, address:
         )
     elif target.uri_source_flags == TARGET_FROM_SIGNED_ROUTE_FLAG:
         is_allowed, origin = (
-            _is_address_allowed_for_dialog(forwarding, target, address),
+            _is_address_allowed_for_dialog(forwarding_state, target, address),
             "in-dialog target",
         )
     elif target.uri_source_flags == TARGET_FROM_UNSIGNED_ROUTE_FLAG:
-        is_known = bool(forwarding.authenticated_caller) or is_trusted_source(
-            worker, forwarding.source
+        is_known = bool(forwarding_state.authenticated_caller) or is_trusted_source(
+            worker, forwarding_state.source
         )
-        is_allowed = is_known or forwarding.message.method not in _CHARGEABLE_METHODS
+        is_allowed = is_known or forwarding_state.message.method not in _CHARGEABLE_METHODS
         origin = "in-dialog target"
     else:
         is_allowed, origin = False, "redirect or transfer target"
@@ -103,12 +105,16 @@ def is_destination_allowed(forwarding: ForwardingState, target: Target, address:
         worker.counters.add(REQUESTS_TO_FORBIDDEN_TARGETS, 1)
         detail = b"%b %b leads to %b" % (origin.encode(), target.uri, address.hostport)
         log_denied_request(
-            forwarding, REJECTED_FORBIDDEN_TARGET, denial_status(target), detail, target.aor
+            forwarding_state,
+            REJECTED_FORBIDDEN_TARGET,
+            sip_status_for_denied_target(target),
+            detail,
+            target.aor,
         )
     return is_allowed
 
 
-def denial_status(target: Target) -> int:
+def sip_status_for_denied_target(target: Target) -> int:
     """Return the status with which a branch fails if toll fraud protection denies it.
 
     It is 480 for a registered contact, as if the phone were unreachable, and otherwise 403.
@@ -120,27 +126,27 @@ def denial_status(target: Target) -> int:
     )
 
 
-def is_toll_fraud_protected_address(worker: WorkerContext, address: Address) -> bool:
+def is_gateway_or_trusted_address(worker: WorkerContext, address: Address) -> bool:
     """Return True if toll fraud protection guards `address`, because it is a gateway, a trusted
     address, this node or a cluster peer.
     """
-    protected: ProtectedAddresses = worker.features[ProtectedAddresses]
+    protected: GatewayAndTrustedAddresses = worker.features[GatewayAndTrustedAddresses]
     return protected.contains(worker.server_identity, address)
 
 
 def is_trusted_source(worker: WorkerContext, source: Address) -> bool:
     """Return True if requests from `source` come from a gateway or a trusted address."""
-    return worker.features[ProtectedAddresses].is_trusted_source(source)
+    return worker.features[GatewayAndTrustedAddresses].is_trusted_source(source)
 
 
 def _is_gateway_host(worker: WorkerContext, host: bytes) -> bool:
-    gateways = worker.features[ProtectedAddresses].gateways
+    gateways = worker.features[GatewayAndTrustedAddresses].gateways
     return gateways is not None and host in gateways.index_by_source_address.hosts
 
 
 def _uri_has_gateway_host_name(worker: WorkerContext, uri: bytes) -> bool:
     """Return True if a URI has the host name of a gateway, whatever DNS returns for it now."""
-    gateways = worker.features[ProtectedAddresses].gateways
+    gateways = worker.features[GatewayAndTrustedAddresses].gateways
     return gateways is not None and canonical_uri_host(uri) in gateways.configured_host_names
 
 
@@ -153,14 +159,14 @@ def address_in_uri(uri: bytes) -> Address | None:
     return address_if_ip_literal(parsed.maddr or parsed.host, parsed.port or SIP_PORT)
 
 
-def mark_target_as_redirected(forwarding: ForwardingState, target: Target) -> None:
+def mark_target_as_redirected(forwarding_state: ForwardingState, target: Target) -> None:
     """Record in `target.provenance` that the target's URI came from a 3xx Contact or a Refer-To.
     Toll fraud protection then denies the target if it leads to a gateway or another trusted host.
 
     A target whose host the policy has replaced is not marked.
     """
     if not target.uri_source_flags and canonical_uri_host(target.uri) == canonical_uri_host(
-        forwarding.uri_from_3xx_or_refer
+        forwarding_state.uri_from_3xx_or_refer
     ):
         target.uri_source_flags = TARGET_FROM_3XX_OR_REFER_FLAG
 
@@ -179,7 +185,7 @@ def _is_address_allowed_for_binding(
     """
     if binding.next_hop:  # set by the policy
         return True
-    hosts, host = verified_register_source_hosts(worker, binding), canonical_address_host(address)
+    hosts, host = hosts_traversed_by_register(worker, binding), normalize_host_of_address(address)
     if not binding.path:
         return host in hosts
     if host != hosts[0] and not _are_same_carrier_or_pbx(worker, hosts[0], host):
@@ -194,7 +200,7 @@ def _is_address_allowed_for_binding(
     )
 
 
-def verified_register_source_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
+def hosts_traversed_by_register(worker: WorkerContext, binding: Target) -> list[bytes]:
     """Return the hosts that a binding's REGISTER is known to have passed, the nearest first.
 
     The first host is the source address of the REGISTER. A further host comes from a Via header,
@@ -215,7 +221,7 @@ def _is_own_or_trusted_host(worker: WorkerContext, address: Address) -> bool:
     The port is ignored.
     """
     is_own_host = any(address.host == host for host, _ in worker.server_identity.local_host_ports)
-    return is_own_host or is_toll_fraud_protected_address(worker, address)
+    return is_own_host or is_gateway_or_trusted_address(worker, address)
 
 
 def _is_trusted_host_behind_edge_proxy(
@@ -234,9 +240,9 @@ def _is_trusted_host_behind_edge_proxy(
     address = address_in_uri(uri)
     if address is None:
         return _uri_has_gateway_host_name(worker, uri)
-    if not is_toll_fraud_protected_address(worker, address):
+    if not is_gateway_or_trusted_address(worker, address):
         return False
-    host = canonical_address_host(address)
+    host = normalize_host_of_address(address)
     # a second interface of the edge proxy
     if is_path and _are_same_carrier_or_pbx(worker, edge, host):
         return False
@@ -252,62 +258,64 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
     They must be in the same gateway set or, if `other_host` is not a gateway, in the same group of
     the `address` table.
     """
-    gateways = worker.features[ProtectedAddresses].gateways
+    gateways = worker.features[GatewayAndTrustedAddresses].gateways
     if gateways is not None and other_host in gateways.index_by_source_address.hosts:
         host_gateways = gateways.index_by_source_address.gateways_at_host(host)
         other_gateways = gateways.index_by_source_address.gateways_at_host(other_host)
         member_sets = (set(item.members) for item in gateways.sets.values())
         return any(members & host_gateways and members & other_gateways for members in member_sets)
-    group = worker.features[ProtectedAddresses].address_group_id(host)
-    return group >= 0 and group == worker.features[ProtectedAddresses].address_group_id(other_host)
+    group = worker.features[GatewayAndTrustedAddresses].address_group_id(host)
+    return group >= 0 and group == worker.features[GatewayAndTrustedAddresses].address_group_id(
+        other_host
+    )
 
 
 # -- dialogs ---------------------------------------------------------------------------------------
 
 
 def _is_address_allowed_for_dialog(
-    forwarding: ForwardingState, target: Target, address: Address
+    forwarding_state: ForwardingState, target: Target, address: Address
 ) -> bool:
     """Return True if toll fraud protection lets an in-dialog request go to `address`.
 
     That address is a gateway or another trusted host. The request's recipient must be known to be
     there.
     """
-    dialog, method = forwarding.dialog, forwarding.message.method
+    dialog, method = forwarding_state.dialog, forwarding_state.message.method
     if dialog is not None and dialog.callee_leg_offset >= 0:
         payload, leg = dialog.encoded_record, dialog.callee_leg_offset
         # OpenSIPS records no source
         seen_at = source = read_dialog_string(payload, SOURCE_ADDRESS_INDEX)
         is_verified = not source
         if dialog.from_caller:
-            seen_at = read_leg_string(payload, leg, LEG_DESTINATION_INDEX)
+            seen_at = read_leg_field(payload, leg, LEG_DESTINATION_INDEX)
         elif get_u32(payload, FLAGS_OFFSET) & FLAG_CALLER_TLS_VERIFIED:
             is_verified = True
         if is_verified or seen_at:
             is_party = is_verified or _is_address_allowed_for_party(
-                forwarding.worker, seen_at, address, method
+                forwarding_state.worker, seen_at, address, method
             )
             # on the second pass of a spiral, the Route parameters prove the party
-            if not is_party and not _route_proves_recipient_is_trusted(forwarding):
+            if not is_party and not _route_proves_recipient_is_trusted(forwarding_state):
                 return False
             return method != "INVITE" or not _reinvite_dials_new_number(dialog, target.uri)
     if method not in _CHARGEABLE_METHODS:
         return True
     if (
-        forwarding.get_remaining_routes()
-        and canonical_address_host(address)
-        in forwarding.worker.features[ProtectedAddresses].cluster_hosts
+        forwarding_state.get_remaining_routes()
+        and normalize_host_of_address(address)
+        in forwarding_state.worker.features[GatewayAndTrustedAddresses].cluster_hosts
     ):
         return True  # that node checks the next hop
-    if is_dialog_record_missing(forwarding):
+    if is_dialog_record_missing(forwarding_state):
         return method != "REFER" and not _dials_number_not_signed_in_route(
-            forwarding, target.uri, address
+            forwarding_state, target.uri, address
         )
-    return _route_proves_recipient_is_trusted(forwarding)
+    return _route_proves_recipient_is_trusted(forwarding_state)
 
 
 def _dials_number_not_signed_in_route(
-    forwarding: ForwardingState, request_uri: bytes, address: Address
+    forwarding_state: ForwardingState, request_uri: bytes, address: Address
 ) -> bool:
     """Return True if the Request-URI of an in-dialog request contains a phone number that the
     sender may have made up.
@@ -317,56 +325,63 @@ def _dials_number_not_signed_in_route(
     """
     if not _dials_new_number(request_uri, b"", b""):
         return False
-    token = callee_contact_token(
-        forwarding.worker.branch_and_route_signer, forwarding.message, request_uri, address.host
+    token = sign_callee_contact(
+        forwarding_state.worker.branch_and_route_signer,
+        forwarding_state.message,
+        request_uri,
+        address.host,
     )
-    return not (forwarding.is_sent_by_caller and contains_text(forwarding.flow_tokens, token))
+    return not (
+        forwarding_state.is_sent_by_caller and contains_text(forwarding_state.flow_tokens, token)
+    )
 
 
 def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
     """Return True if the Request-URI of a re-INVITE dials a number that is new to its dialog."""
     payload = dialog.encoded_record
     if dialog.from_caller:
-        contact = read_leg_string(payload, dialog.callee_leg_offset, LEG_CONTACT_INDEX)
+        contact = read_leg_field(payload, dialog.callee_leg_offset, LEG_CONTACT_INDEX)
     else:
         contact = read_dialog_string(payload, CALLER_CONTACT_INDEX)
-    return _dials_new_number(request_uri, contact, dialog.extension(b"number"))
+    return _dials_new_number(request_uri, contact, dialog.get_optional_field(b"number"))
 
 
-def _route_proves_recipient_is_trusted(forwarding: ForwardingState) -> bool:
+def _route_proves_recipient_is_trusted(forwarding_state: ForwardingState) -> bool:
     """Return True if an in-dialog request's Route proves that its recipient is a trusted host.
 
     Gateways count as trusted hosts. The proof is a signed parameter that this server put into its
     Record-Route.
     """
     param_prefix = (
-        _TRUSTED_CALLEE_ROUTE_PARAM if forwarding.is_sent_by_caller else _TRUSTED_CALLER_ROUTE_PARAM
+        _TRUSTED_CALLEE_ROUTE_PARAM
+        if forwarding_state.is_sent_by_caller
+        else _TRUSTED_CALLER_ROUTE_PARAM
     )
-    message = forwarding.message
-    caller_tag = message.from_tag if forwarding.is_sent_by_caller else message.to_tag
+    message = forwarding_state.message
+    caller_tag = message.from_tag if forwarding_state.is_sent_by_caller else message.to_tag
     return contains_text(
-        forwarding.flow_tokens,
-        _signed_trusted_host_route_param(forwarding, param_prefix, caller_tag),
+        forwarding_state.flow_tokens,
+        _signed_trusted_host_route_param(forwarding_state, param_prefix, caller_tag),
     )
 
 
-def is_dialog_record_missing(forwarding: ForwardingState) -> bool:
+def is_dialog_record_missing(forwarding_state: ForwardingState) -> bool:
     """Return True if an in-dialog request carries a dialog ID, and so should have a dialog record.
 
     This function does not look the record up. If there is none, the call has ended, the request has
     an invented tag, or the record was lost in a failover.
     """
-    return forwarding.dialog_id not in (b"", PLACEHOLDER_DIALOG_ID)
+    return forwarding_state.dialog_id not in (b"", PLACEHOLDER_DIALOG_ID)
 
 
-def dials_number_at_trusted_host(forwarding: ForwardingState, target: Target) -> bool:
+def is_pstn_number_at_trusted_host(forwarding_state: ForwardingState, target: Target) -> bool:
     """Return True if a request would dial a phone number at a gateway or another trusted host."""
-    worker, hop = forwarding.worker, forwarding.next_hop(target).raw
+    worker, hop = forwarding_state.worker, forwarding_state.next_hop(target).raw
     address = address_in_uri(hop)
     if address is None:
         return _uri_has_gateway_host_name(worker, hop) and _dials_new_number(target.uri, b"", b"")
-    return is_toll_fraud_protected_address(worker, address) and _dials_number_not_signed_in_route(
-        forwarding, target.uri, address
+    return is_gateway_or_trusted_address(worker, address) and _dials_number_not_signed_in_route(
+        forwarding_state, target.uri, address
     )
 
 
@@ -387,13 +402,13 @@ def _is_address_allowed_for_party(
     seen_address = address_in_uri(b"sip:" + party_address)
     if seen_address is None:
         return method not in _CHARGEABLE_METHODS
-    host = canonical_address_host(seen_address)
-    if host == canonical_address_host(address):
+    host = normalize_host_of_address(seen_address)
+    if host == normalize_host_of_address(address):
         return True
-    if not is_toll_fraud_protected_address(worker, seen_address):
+    if not is_gateway_or_trusted_address(worker, seen_address):
         return False
     return method not in _CHARGEABLE_METHODS or _is_allowed_alternate_host(
-        worker, host, canonical_address_host(address)
+        worker, host, normalize_host_of_address(address)
     )
 
 
@@ -408,7 +423,7 @@ def _is_allowed_alternate_host(worker: WorkerContext, party_host: bytes, other_h
         return not _is_gateway_host(worker, other_host) or _are_same_carrier_or_pbx(
             worker, party_host, other_host
         )
-    protected = worker.features[ProtectedAddresses]
+    protected = worker.features[GatewayAndTrustedAddresses]
     is_cluster_node = (
         party_host in protected.cluster_hosts or protected.address_group_id(party_host) < 0
     )
@@ -429,33 +444,37 @@ def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool
     return not contact or user != parse_uri(contact).user
 
 
-def trusted_party_route_params(forwarding: ForwardingState, caller: bool, callee: bool) -> bytes:
+def build_route_params_for_trusted_parties(
+    forwarding_state: ForwardingState, is_caller_trusted: bool, is_callee_trusted: bool
+) -> bytes:
     """Return the signed Record-Route parameters that mark a call's parties as trusted hosts.
 
-    The flags `caller` and `callee` are True if that party is at a gateway or another trusted
-    address. Without dialog tracking, the parameters are what permits later in-dialog requests to be
-    sent to that address.
+    The flags `is_caller_trusted` and `is_callee_trusted` are True if that party is at a gateway or
+    another trusted address. Without dialog tracking, the parameters are what permits later
+    in-dialog requests to be sent to that address.
     """
-    message = forwarding.message
+    message = forwarding_state.message
     if message.to_tag:
         return b""
     tokens = (
-        _signed_trusted_host_route_param(forwarding, _TRUSTED_CALLER_ROUTE_PARAM, message.from_tag)
-        if caller
+        _signed_trusted_host_route_param(
+            forwarding_state, _TRUSTED_CALLER_ROUTE_PARAM, message.from_tag
+        )
+        if is_caller_trusted
         else b""
     )
     return (
         tokens
         + _signed_trusted_host_route_param(
-            forwarding, _TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag
+            forwarding_state, _TRUSTED_CALLEE_ROUTE_PARAM, message.from_tag
         )
-        if callee
+        if is_callee_trusted
         else tokens
     )
 
 
 def _signed_trusted_host_route_param(
-    forwarding: ForwardingState, name: bytes, caller_tag: bytes
+    forwarding_state: ForwardingState, name: bytes, caller_tag: bytes
 ) -> bytes:
     """Return the signed Record-Route parameter which says that a party of the call is a gateway or
     another trusted host.
@@ -463,15 +482,15 @@ def _signed_trusted_host_route_param(
     `name` is the start of the parameter, and says whether it refers to the caller or to the callee.
     The signature ties it to this call.
     """
-    return name + forwarding.worker.branch_and_route_signer.route_cookie(
-        forwarding.message.call_id, caller_tag, name + forwarding.dialog_id
+    return name + forwarding_state.worker.branch_and_route_signer.sign_record_route(
+        forwarding_state.message.call_id, caller_tag, name + forwarding_state.dialog_id
     )
 
 
 # -- requests that the server originates -----------------------------------------------------------
 
 
-def may_originate_in_dialog_request(
+def may_send_generated_in_dialog_request(
     worker: WorkerContext,
     record: DialogRecord,
     leg: Leg,
@@ -482,7 +501,7 @@ def may_originate_in_dialog_request(
     """Return True if toll fraud protection lets a server-generated in-dialog request go to
     `address`. A denial is logged.
     """
-    if not is_toll_fraud_protected_address(worker, address):
+    if not is_gateway_or_trusted_address(worker, address):
         return True
     if not record.source or (to_caller and record.flags & FLAG_CALLER_TLS_VERIFIED):
         return True  # OpenSIPS records no source
@@ -491,13 +510,13 @@ def may_originate_in_dialog_request(
     return is_allowed or _deny_server_originated_request(worker, method, address)
 
 
-def may_originate_request_to_binding(
+def may_send_generated_request_to_contact(
     worker: WorkerContext, binding: Target, method: str, address: Address
 ) -> bool:
     """Return True if toll fraud protection lets a server-generated request for a registered contact
     go to `address`. A denial is logged.
     """
-    if not binding.uri_source_flags or not is_toll_fraud_protected_address(worker, address):
+    if not binding.uri_source_flags or not is_gateway_or_trusted_address(worker, address):
         return True
     return _is_address_allowed_for_binding(
         worker, binding, address

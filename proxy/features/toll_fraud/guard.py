@@ -14,15 +14,15 @@ from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.request import ServerRequest
 from proxy.dialog.replication_wait import MessagesAwaitingDialogReplication
 from proxy.features.toll_fraud.destinations import (
-    denial_status,
+    build_route_params_for_trusted_parties,
     is_destination_allowed,
     mark_target_as_redirected,
-    trusted_party_route_params,
+    sip_status_for_denied_target,
 )
-from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.toll_fraud.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.features.toll_fraud.unreplicated import (
-    drop_until_retransmitted,
+    drop_request_of_unreplicated_dialog,
     must_wait_for_dialog_replication,
 )
 from proxy.registrar.layout import TARGET_FROM_UNSIGNED_ROUTE_FLAG
@@ -38,26 +38,26 @@ class TollFraudGuard(Feature):
     restricts who may send a REFER.
     """
 
-    def __init__(self, protected: ProtectedAddresses) -> None:
+    def __init__(self, protected: GatewayAndTrustedAddresses) -> None:
         self.protected_addresses = protected
         self.messages_awaiting_replication = MessagesAwaitingDialogReplication()
 
     def on_in_dialog_request(
-        self, forwarding: ForwardingState, policy: PolicyHandler
+        self, forwarding_state: ForwardingState, policy: PolicyHandler
     ) -> PolicyHandler:
         """Return the handler to run for an in-dialog request. For a REFER, it identifies the sender
         before it runs the policy. A re-INVITE or REFER is dropped if its dialog record has not yet
         been replicated from a peer, so that the record can arrive before the sender retransmits the
         request.
         """
-        is_refer = _is_refer(forwarding.message)
-        lacks_record = (forwarding.is_invite or is_refer) and must_wait_for_dialog_replication(
-            forwarding
-        )
+        is_refer = _is_refer(forwarding_state.message)
+        lacks_record = (
+            forwarding_state.is_invite or is_refer
+        ) and must_wait_for_dialog_replication(forwarding_state)
         if lacks_record and self.messages_awaiting_replication.must_wait_for_record(
-            forwarding.message, forwarding.worker.now
+            forwarding_state.message, forwarding_state.worker.now
         ):
-            return drop_until_retransmitted
+            return drop_request_of_unreplicated_dialog
         return partial(identify_refer_sender, policy) if is_refer else policy
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
@@ -66,8 +66,8 @@ class TollFraudGuard(Feature):
         if _is_refer(received.message) and not received.is_from_peer_node:
             reject_refer_if_unauthorized(request, targets)
 
-    def on_relay_to_default_target(
-        self, forwarding: ForwardingState, target: Target, has_own_route: bool
+    def on_relay_without_explicit_target(
+        self, forwarding_state: ForwardingState, target: Target, has_own_route: bool
     ) -> None:
         """Mark a target for the toll fraud check if a user agent chose its URI.
 
@@ -75,32 +75,36 @@ class TollFraudGuard(Feature):
         URI came from a 3xx or a REFER. It is also marked for an in-dialog request without a valid
         Route entry of this server (`has_own_route` is False).
         """
-        if forwarding.uri_from_3xx_or_refer:
-            mark_target_as_redirected(forwarding, target)
-        elif not has_own_route and len(forwarding.message.to_tag) > 0:
+        if forwarding_state.uri_from_3xx_or_refer:
+            mark_target_as_redirected(forwarding_state, target)
+        elif not has_own_route and len(forwarding_state.message.to_tag) > 0:
             target.uri_source_flags = TARGET_FROM_UNSIGNED_ROUTE_FLAG
 
     def check_destination(
-        self, forwarding: ForwardingState, target: Target, address: Address, is_from_dns: bool
+        self, forwarding_state: ForwardingState, target: Target, address: Address, is_from_dns: bool
     ) -> int:
         """Return 0 if toll fraud protection lets a request go to `address`, and otherwise the
         status with which its branch fails. A denial is logged and counted.
 
         An address from DNS is always examined, because the host name may be that of a gateway.
         """
-        protected, identity = self.protected_addresses, forwarding.worker.server_identity
+        protected, identity = self.protected_addresses, forwarding_state.worker.server_identity
         is_suspect = target.uri_source_flags != 0 and (
             is_from_dns or protected.contains(identity, address)
         )
-        if is_suspect and not is_destination_allowed(forwarding, target, address):
-            return denial_status(target)
-        if forwarding.is_invite and forwarding.adds_record_route and forwarding.dialog is None:
+        if is_suspect and not is_destination_allowed(forwarding_state, target, address):
+            return sip_status_for_denied_target(target)
+        if (
+            forwarding_state.is_invite
+            and forwarding_state.adds_record_route
+            and forwarding_state.dialog is None
+        ):
             to_protected = protected.contains(identity, address)
-            from_trusted = protected.is_trusted_source(forwarding.source)
-            forwarding.extra_route_params = b""
+            from_trusted = protected.is_trusted_source(forwarding_state.source)
+            forwarding_state.extra_route_params = b""
             if to_protected or from_trusted:
-                forwarding.extra_route_params = trusted_party_route_params(
-                    forwarding, from_trusted, to_protected
+                forwarding_state.extra_route_params = build_route_params_for_trusted_parties(
+                    forwarding_state, from_trusted, to_protected
                 )
         return 0
 

@@ -9,19 +9,19 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridge import is_party_present
+from proxy.dialog.bridge import is_party_still_in_call
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
 from proxy.dialog.layout import LEG_FLAG_CALLEE_IS_EXTERNAL, LEG_TAG_INDEX
-from proxy.dialog.record import read_leg_string
+from proxy.dialog.record import read_leg_field
 from proxy.errors import BadMessage
 from proxy.features.auth.authentication import Authentication
-from proxy.features.home_nodes.forwarding import HomeNodeRouter
+from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.toll_fraud.destinations import (
     address_in_uri,
-    is_toll_fraud_protected_address,
-    verified_register_source_hosts,
+    hosts_traversed_by_register,
+    is_gateway_or_trusted_address,
 )
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.registrar.lookup import Target, lookup
@@ -49,7 +49,7 @@ def find_sender_and_receiver(
     record = dialog.record()
     leg = (
         record.find_callee(
-            read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
+            read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
         )
         or Leg()
     )
@@ -66,7 +66,7 @@ def find_dialog_party(
     """
     address = record.source if is_caller else leg.destination
     host = canonical_uri_host(b"sip:" + address) if address else b""
-    if not is_party_present(record, is_caller):
+    if not is_party_still_in_call(record, is_caller):
         return DialogParty(b"", host, None)
     if not is_caller:
         aor = record.answered_by_aor or local_aor(worker, record.to_uri)
@@ -132,11 +132,11 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     of the contact's REGISTER, the next hop towards the contact, or the cluster node at which the
     contact registered.
     """
-    router = worker.features.get(HomeNodeRouter)
+    router = worker.features.get(RegistrarNodeRouter)
     home_address = b"" if router is None else router.peer_addresses.get(binding.origin, b"")
     if home_address and canonical_uri_host(b"sip:" + home_address) == host:
         return True
-    if host in verified_register_source_hosts(worker, binding):
+    if host in hosts_traversed_by_register(worker, binding):
         return True
     if binding.path:
         hop = parse_name_addr(split_commas(binding.path)[0]).uri
@@ -149,7 +149,7 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     return (
         not binding.uri_source_flags
         or address is None
-        or not is_toll_fraud_protected_address(worker, address)
+        or not is_gateway_or_trusted_address(worker, address)
     )
 
 

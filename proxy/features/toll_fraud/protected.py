@@ -15,7 +15,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.core.registry import FeatureRegistry
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import ANY_GROUP, AddressGroups
-from proxy.gateways.sources import GatewaySourceIndex
+from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.registrar.domains import normalize_domain
 from proxy.sip.address import Address, parse_address
 from proxy.sip.uri import parse_uri
@@ -24,7 +24,7 @@ from proxy.sip.uri import parse_uri
 _IPV4_IN_IPV6_PREFIXES = (bytes(10) + b"\xff\xff", b"\x00\x64\xff\x9b" + bytes(8))
 
 
-class ProtectedAddresses:
+class GatewayAndTrustedAddresses:
     """One worker's set of the destinations that a user agent must not reach with a URI of its own
     choice, because that would allow toll fraud.
 
@@ -51,7 +51,7 @@ class ProtectedAddresses:
         imports this one.
         """
         self.gateways = gateways
-        self._gateway_sources: GatewaySourceIndex | None = (
+        self._gateway_sources: GatewaysBySourceAddress | None = (
             gateways and gateways.index_by_source_address
         )
 
@@ -59,16 +59,16 @@ class ProtectedAddresses:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
         self.cluster_hosts = frozenset([canonical_host(host) for host in hosts])
 
-    def contains(self, identity: ServerIdentity, address: Address) -> bool:
+    def contains(self, server_identity: ServerIdentity, address: Address) -> bool:
         """Return True if `address` is a gateway, a trusted address, this node or a cluster peer.
-        `identity` supplies this node's own listening addresses.
+        `server_identity` supplies this node's own listening addresses.
         """
-        host, sources = canonical_address_host(address), self._gateway_sources
+        host, sources = normalize_host_of_address(address), self._gateway_sources
         if sources is not None and host in sources.hosts:
             return True
         if (
-            address.port in identity.listening_ports
-            and (host, address.port) in identity.local_host_ports
+            address.port in server_identity.listening_ports
+            and (host, address.port) in server_identity.local_host_ports
         ):
             return True
         if len(self.cluster_hosts) > 0 and host in self.cluster_hosts:
@@ -104,7 +104,7 @@ class ProtectedAddresses:
         )
 
 
-def canonical_address_host(address: Address) -> bytes:
+def normalize_host_of_address(address: Address) -> bytes:
     """Return the host of an address, as IPv4 if it is an IPv4 address embedded in IPv6."""
     if address.is_v6 and address.sockaddr[8:20] in _IPV4_IN_IPV6_PREFIXES:
         return b"%d.%d.%d.%d" % tuple(address.sockaddr[20:24])
@@ -114,7 +114,7 @@ def canonical_address_host(address: Address) -> bytes:
 def canonical_host(host: bytes) -> bytes:
     """Return the normalized form of an IP address or host name, for comparisons."""
     try:
-        return canonical_address_host(parse_address(host, 0))
+        return normalize_host_of_address(parse_address(host, 0))
     except ValueError:
         return normalize_domain(host)
 

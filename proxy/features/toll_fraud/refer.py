@@ -23,7 +23,10 @@ from proxy.features.toll_fraud.parties import (
     are_in_same_tenant,
     find_sender_and_receiver,
 )
-from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_address_host
+from proxy.features.toll_fraud.protected import (
+    GatewayAndTrustedAddresses,
+    normalize_host_of_address,
+)
 from proxy.features.toll_fraud.reporting import log_denied_request
 from proxy.limits.counters import FORBIDDEN_REFERS
 from proxy.registrar.lookup import Target
@@ -45,7 +48,9 @@ async def identify_refer_sender(
     is challenged if its From has a local domain.
     """
     forwarding: ForwardingState = request.forwarding
-    if not is_refer_sender_exempt(forwarding) and not _is_checked_by_peer_node(forwarding):
+    if not may_refer_without_authentication(forwarding) and not _is_checked_by_peer_node(
+        forwarding
+    ):
         dialog = request.dialog
         transfer_state = None if dialog is None else read_transfer_state(dialog.encoded_record)
         parties = _sender_and_recipient_in_dialog(forwarding)
@@ -61,75 +66,78 @@ async def identify_refer_sender(
     await policy(request)
 
 
-def _is_sent_by_user(forwarding: ForwardingState, sender: DialogParty) -> bool:
+def _is_sent_by_user(forwarding_state: ForwardingState, sender: DialogParty) -> bool:
     """Return True if an in-dialog request really comes from the local user `sender`.
 
     `sender` is the party of the dialog that the request's From and To tags identify as its sender.
     """
     # a callee can copy the caller's tag
-    has_direction = forwarding.message.from_tag != forwarding.message.to_tag
+    has_direction = forwarding_state.message.from_tag != forwarding_state.message.to_tag
     return (
         has_direction
         and bool(sender.aor)
-        and sender.host == canonical_address_host(forwarding.source)
+        and sender.host == normalize_host_of_address(forwarding_state.source)
     )
 
 
-def _is_checked_by_peer_node(forwarding: ForwardingState) -> bool:
+def _is_checked_by_peer_node(forwarding_state: ForwardingState) -> bool:
     """Return True if another cluster node is responsible for checking this REFER.
 
     That node tracks the dialog, and the request has passed it or will pass it.
     """
-    if forwarding.dialog_id != PLACEHOLDER_DIALOG_ID:
+    if forwarding_state.dialog_id != PLACEHOLDER_DIALOG_ID:
         return False
     return (
-        not forwarding.is_sent_by_caller
-        or forwarding.source.host in forwarding.worker.features[ProtectedAddresses].cluster_hosts
+        not forwarding_state.is_sent_by_caller
+        or forwarding_state.source.host
+        in forwarding_state.worker.features[GatewayAndTrustedAddresses].cluster_hosts
     )
 
 
-def is_refer_sender_exempt(forwarding: ForwardingState) -> bool:
+def may_refer_without_authentication(forwarding_state: ForwardingState) -> bool:
     """Return True if a REFER's sender need not be a known user: it is trusted, or `[auth]` is
     off.
     """
-    return Authentication not in forwarding.worker.features or is_trusted_source(
-        forwarding.worker, forwarding.source
+    return Authentication not in forwarding_state.worker.features or is_trusted_source(
+        forwarding_state.worker, forwarding_state.source
     )
 
 
 def _sender_and_recipient_in_dialog(
-    forwarding: ForwardingState,
+    forwarding_state: ForwardingState,
 ) -> tuple[DialogParty, DialogParty] | None:
     """Return the sender and the recipient of an in-dialog request; None if it has no dialog
     record.
     """
-    observer = forwarding.worker.features.dialog_observer
+    observer = forwarding_state.worker.features.dialog_observer
     dialog = (
         None
-        if observer is None or not forwarding.message.to_tag
-        else observer.find_dialog(forwarding)
+        if observer is None or not forwarding_state.message.to_tag
+        else observer.find_dialog(forwarding_state)
     )
     return (
         None
         if dialog is None or dialog.callee_leg_offset < 0
-        else find_sender_and_receiver(forwarding.worker, dialog)
+        else find_sender_and_receiver(forwarding_state.worker, dialog)
     )
 
 
-def refer_denial_reason(forwarding: ForwardingState, targets: list[Target] | None) -> bytes:
+def refer_denial_reason(forwarding_state: ForwardingState, targets: list[Target] | None) -> bytes:
     """Return the reason for rejecting a REFER, or b"" if it may be relayed. `targets` are its
     destinations, or None if it follows its route set.
     """
-    if is_refer_sender_exempt(forwarding) or _is_checked_by_peer_node(forwarding):
+    if may_refer_without_authentication(forwarding_state) or _is_checked_by_peer_node(
+        forwarding_state
+    ):
         return b""
-    if not forwarding.authenticated_caller:
+    if not forwarding_state.authenticated_caller:
         return REASON_UNKNOWN_SENDER
-    parties = _sender_and_recipient_in_dialog(forwarding)
-    if parties is None and is_dialog_record_missing(forwarding):
+    parties = _sender_and_recipient_in_dialog(forwarding_state)
+    if parties is None and is_dialog_record_missing(forwarding_state):
         return _REASON_UNKNOWN_DIALOG
     recipients = [target.aor for target in targets or ()] + ([parties[1].aor] if parties else [])
     if all(
-        are_in_same_tenant(forwarding.worker, forwarding.authenticated_caller, aor)
+        are_in_same_tenant(forwarding_state.worker, forwarding_state.authenticated_caller, aor)
         for aor in recipients
         if aor
     ):
@@ -141,7 +149,7 @@ def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | 
     """Reject a REFER that the policy is about to relay, unless its sender may send it."""
     forwarding: ForwardingState = request.forwarding
     # a user must not address an out-of-dialog REFER to a gateway either
-    if not request.in_dialog and not is_refer_sender_exempt(forwarding):
+    if not request.in_dialog and not may_refer_without_authentication(forwarding):
         forwarding.uri_from_3xx_or_refer = request.message.request_uri
     reason = refer_denial_reason(forwarding, targets)
     if reason and not request.final_status:

@@ -13,57 +13,57 @@ from typing import Any
 from proxy.core.forwarding import ForwardingState
 from proxy.core.targets import target_for_request_uri
 from proxy.dialog.layout import LEG_DESTINATION_INDEX
-from proxy.dialog.record import dialog_key, read_leg_string
+from proxy.dialog.record import dialog_key, read_leg_field
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.destinations import (
-    dials_number_at_trusted_host,
     is_dialog_record_missing,
+    is_pstn_number_at_trusted_host,
 )
 from proxy.limits.counters import REQUESTS_DROPPED
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
 
-def must_wait_for_dialog_replication(forwarding: ForwardingState) -> bool:
+def must_wait_for_dialog_replication(forwarding_state: ForwardingState) -> bool:
     """Return True if a re-INVITE or REFER over UDP would be denied only because its dialog record
     has not yet been replicated from a cluster peer.
     """
-    message, tracker = forwarding.message, forwarding.worker.dialog_tracker
-    if tracker is None or not tracker.store.rules.replicated or forwarding.source.transport:
+    message, tracker = forwarding_state.message, forwarding_state.worker.dialog_tracker
+    if tracker is None or not tracker.store.rules.replicated or forwarding_state.source.transport:
         return False
-    if not is_dialog_record_missing(forwarding) or _dialog_has_next_hop_address(
-        tracker, forwarding
+    if not is_dialog_record_missing(forwarding_state) or _dialog_has_next_hop_address(
+        tracker, forwarding_state
     ):
         return False
-    caller_tag = message.from_tag if forwarding.is_sent_by_caller else message.to_tag
+    caller_tag = message.from_tag if forwarding_state.is_sent_by_caller else message.to_tag
     dialog = tracker.get_dialog(dialog_key(message.call_id, caller_tag))
-    if dialog is not None and dialog.did == forwarding.dialog_id:
+    if dialog is not None and dialog.did == forwarding_state.dialog_id:
         # A live call lacks the callee's address until a 2xx that the peer saw has been applied.
         if not dialog.is_live:
             return False
     elif tracker.store.peer_replication_state() == PEERS_IN_SYNC:
         return False
     try:
-        return not forwarding.is_invite or dials_number_at_trusted_host(
-            forwarding, target_for_request_uri(forwarding)
+        return not forwarding_state.is_invite or is_pstn_number_at_trusted_host(
+            forwarding_state, target_for_request_uri(forwarding_state)
         )
     except BadMessage:  # forwarding rejects it
         return False
 
 
-def _dialog_has_next_hop_address(tracker: DialogTracker, forwarding: ForwardingState) -> bool:
+def _dialog_has_next_hop_address(tracker: DialogTracker, forwarding_state: ForwardingState) -> bool:
     """Return True if the dialog record holds the address to which an in-dialog request must be
     forwarded.
     """
-    dialog = tracker.match_dialog(forwarding.message, forwarding.dialog_id)
+    dialog = tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
     if dialog is None or not dialog.from_caller or not dialog.is_live:
         return dialog is not None
     return bool(
-        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_DESTINATION_INDEX)
+        read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_DESTINATION_INDEX)
     )
 
 
-async def drop_until_retransmitted(request: Any) -> None:
+async def drop_request_of_unreplicated_dialog(request: Any) -> None:
     """Drop a request whose dialog record has not yet been replicated to this node, and count the
     drop.
 

@@ -20,9 +20,9 @@ cdef class DecodedB2buaTag:
 @cython.locals(texts=list)
 cpdef DecodedB2buaTag decode_b2bua_tag(BranchAndRouteSigner signer, bytes tag)
 @cython.locals(party=DecodedB2buaTag)
-cpdef bytes internal_tag(BranchAndRouteSigner signer, bytes tag)
+cpdef bytes decrypt_tag(BranchAndRouteSigner signer, bytes tag)
 @cython.locals(did=bytes, cache_key=bytes, cached=bytes)
-cpdef bytes external_tag(
+cpdef bytes encrypt_tag(
     BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party, bytes tag
 )
 @cython.locals(changes=dict, caller=bytes)
@@ -34,14 +34,14 @@ cpdef dict _header_changes_for_b2bua_mode(
     BranchAndRouteSigner signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
 @cython.locals(translation=bytes)
-cpdef bytes encode_how_dialog_ids_are_masked(TopologyHidingState hiding_state, bint to_callee)
+cpdef bytes encode_masking_flags_and_cseq_offset(TopologyHidingState hiding_state, bint to_callee)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
-cpdef dict header_changes_to_unmask_dialog_ids(
-    BranchAndRouteSigner signer, Message message, bytes translation
+cpdef dict header_changes_to_restore_dialog_ids(
+    BranchAndRouteSigner signer, Message message, bytes encoded_masking
 )
 @cython.locals(changes=dict, header=int, tag=bytes)
 cpdef Message unmask_tags_in_response(BranchAndRouteSigner signer, Message response)
 @cython.locals(offsets="int *", index=int)
-cpdef dict header_changes_for_tag(Message message, int header, bytes tag)
+cpdef dict header_changes_to_set_tag(Message message, int header, bytes tag)
 @cython.locals(changes=dict, index=int)
 cpdef dict header_changes_for_cseq_shift(Message message, long long shift)

@@ -22,7 +22,7 @@ from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,
-    hiding_state_of_leg,
+    topology_hiding_state_of_leg,
 )
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
@@ -33,7 +33,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.references import (
     DIALOG_TAG_PARAM_PATTERN,
     METHODS_REFERRING_TO_OWN_REQUEST,
-    shift_cseq_references,
+    renumber_cseq_in_rack_and_event,
     split_replaces_value,
 )
 
@@ -69,13 +69,13 @@ def decode_b2bua_tag(signer: BranchAndRouteSigner, tag: bytes) -> DecodedB2buaTa
     return DecodedB2buaTag(*texts) if texts else None
 
 
-def internal_tag(signer: BranchAndRouteSigner, tag: bytes) -> bytes:
+def decrypt_tag(signer: BranchAndRouteSigner, tag: bytes) -> bytes:
     """Return the real tag behind a B2BUA tag; any other tag is returned unchanged."""
     party = decode_b2bua_tag(signer, tag)
     return tag if party is None else party.tag
 
 
-def external_tag(
+def encrypt_tag(
     signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, party: bytes, tag: bytes
 ) -> bytes:
     """Return the encrypted tag that replaces the From or To tag `tag` in B2BUA mode. `party` says
@@ -129,8 +129,8 @@ def _header_changes_for_b2bua_mode(
         return {}
     sender = DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE
     header, tag = (FROM, message.from_tag) if message.is_request else (TO, message.to_tag)
-    changes = header_changes_for_tag(
-        message, header, external_tag(signer, hiding_state, sender, tag)
+    changes = header_changes_to_set_tag(
+        message, header, encrypt_tag(signer, hiding_state, sender, tag)
     )
     shift = hiding_state.cseq_offset(to_callee) if message.is_request else 0
     if shift > message.cseq:  # below the sender's first CSeq: out of order (RFC 3261 §12.2.2)
@@ -138,14 +138,14 @@ def _header_changes_for_b2bua_mode(
     return changes | (header_changes_for_cseq_shift(message, -shift) if shift else {})
 
 
-def mask_tag_and_cseq_in_request(
+def rewrite_tag_and_cseq_for_recipient(
     signer: BranchAndRouteSigner, record: DialogRecord, callee: Leg, to_caller: bool, request: bytes
 ) -> bytes:
     """Return a server-generated in-dialog request with the tag and CSeq that its receiver knows.
 
     These differ from the dialog record's only in B2BUA mode; otherwise the request is unchanged.
     """
-    hiding_state = hiding_state_of_leg(record, callee) if record.topology_hiding else None
+    hiding_state = topology_hiding_state_of_leg(record, callee) if record.topology_hiding else None
     if hiding_state is None or not hiding_state.is_b2bua:
         return request
     message = parse(request)
@@ -154,10 +154,12 @@ def mask_tag_and_cseq_in_request(
     )
 
 
-def encode_how_dialog_ids_are_masked(hiding_state: TopologyHidingState, to_callee: bool) -> bytes:
+def encode_masking_flags_and_cseq_offset(
+    hiding_state: TopologyHidingState, to_callee: bool
+) -> bytes:
     """Encode how topology hiding changes a request's Call-ID, tag and CSeq.
 
-    The result holds flags and the CSeq offset. `header_changes_to_unmask_dialog_ids` uses it to
+    The result holds flags and the CSeq offset. `header_changes_to_restore_dialog_ids` uses it to
     undo the changes in a received message.
     """
     translation: bytes = (
@@ -168,21 +170,21 @@ def encode_how_dialog_ids_are_masked(hiding_state: TopologyHidingState, to_calle
     return translation
 
 
-def header_changes_to_unmask_dialog_ids(
-    signer: BranchAndRouteSigner, message: Message, translation: bytes
+def header_changes_to_restore_dialog_ids(
+    signer: BranchAndRouteSigner, message: Message, encoded_masking: bytes
 ) -> HeaderLineChanges:
     """Return the header changes that undo topology hiding in a received message by restoring its
     original Call-ID, tag and CSeq.
     """
     changes: HeaderLineChanges = {}
-    if not translation:
+    if not encoded_masking:
         return changes
-    if contains_text(translation, FLAG_TRANSLATE_TAGS):
+    if contains_text(encoded_masking, FLAG_TRANSLATE_TAGS):
         header, tag = (TO, message.to_tag) if message.is_request else (FROM, message.from_tag)
-        changes |= header_changes_for_tag(message, header, internal_tag(signer, tag))
-    if contains_text(translation, FLAG_TRANSLATE_CALL_ID):
+        changes |= header_changes_to_set_tag(message, header, decrypt_tag(signer, tag))
+    if contains_text(encoded_masking, FLAG_TRANSLATE_CALL_ID):
         changes[message.first_header_index(CALL_ID)] = internal_call_id(signer, message.call_id)
-    shift = int(translation.strip(FLAG_TRANSLATE_CALL_ID + FLAG_TRANSLATE_TAGS) or 0)
+    shift = int(encoded_masking.strip(FLAG_TRANSLATE_CALL_ID + FLAG_TRANSLATE_TAGS) or 0)
     return changes | (header_changes_for_cseq_shift(message, shift) if shift else {})
 
 
@@ -193,11 +195,11 @@ def unmask_tags_in_response(signer: BranchAndRouteSigner, response: Message) -> 
     changes: HeaderLineChanges = {}
     for header, tag in ((FROM, response.from_tag), (TO, response.to_tag)):
         if tag.startswith(_B2BUA_TAG_PREFIX):
-            changes |= header_changes_for_tag(response, header, internal_tag(signer, tag))
+            changes |= header_changes_to_set_tag(response, header, decrypt_tag(signer, tag))
     return parse(rewrite_message(response, changes)) if changes else response
 
 
-def header_changes_for_tag(message: Message, header: int, tag: bytes) -> HeaderLineChanges:
+def header_changes_to_set_tag(message: Message, header: int, tag: bytes) -> HeaderLineChanges:
     """Return the change that sets the tag of a message's From or To header."""
     index = message.first_header_index(header)
     offsets = message.from_offsets
@@ -222,33 +224,36 @@ def header_changes_for_cseq_shift(message: Message, shift: int) -> HeaderLineCha
         message.first_header_index(CSEQ): b"%d %b" % (message.cseq + shift, method.encode())
     }
     if message.is_request and method in METHODS_REFERRING_TO_OWN_REQUEST:
-        changes |= shift_cseq_references(message, partial(add, shift))
+        changes |= renumber_cseq_in_rack_and_event(message, partial(add, shift))
     return changes
 
 
 # -- headers that identify a dialog ---------------------------------------------------------------
 
 
-def with_internal_dialog_ids(signer: BranchAndRouteSigner, value: bytes) -> bytes:
+def decrypt_dialog_ids_in_header(signer: BranchAndRouteSigner, header_value: bytes) -> bytes:
     """Restore the internal Call-ID and tags in a Replaces, Join or Target-Dialog value."""
-    call_id, semicolon, tags = value.partition(b";")
+    call_id, semicolon, tags = header_value.partition(b";")
     internal_tags = DIALOG_TAG_PARAM_PATTERN.sub(
-        lambda match: match[1] + match[2] + internal_tag(signer, match[3]), tags
+        lambda match: match[1] + match[2] + decrypt_tag(signer, match[3]), tags
     )
     return internal_call_id(signer, call_id.strip()) + semicolon + internal_tags
 
 
-def unmask_and_parse_replaces(
+def decrypt_and_parse_replaces_header(
     signer: BranchAndRouteSigner, replaces: bytes
 ) -> tuple[bytes, bytes, bytes]:
     """Parse a Replaces value and undo topology hiding in it. Return the original Call-ID, to-tag
     (the receiver's) and from-tag, as the dialog record stores them.
     """
-    return split_replaces_value(with_internal_dialog_ids(signer, replaces))
+    return split_replaces_value(decrypt_dialog_ids_in_header(signer, replaces))
 
 
-def with_external_dialog_ids(
-    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, to_callee: bool, value: bytes
+def encrypt_dialog_ids_in_header(
+    signer: BranchAndRouteSigner,
+    hiding_state: TopologyHidingState,
+    to_callee: bool,
+    header_value: bytes,
 ) -> bytes:
     """Apply topology hiding to the Call-ID and tags in a Replaces, Join or Target-Dialog value. The
     result has the identifiers that the callee knows if `to_callee` is True, and otherwise those
@@ -258,10 +263,10 @@ def with_external_dialog_ids(
 
     def translate_tag(match: re.Match[bytes]) -> bytes:
         is_own = match[1].lower() in _PARAM_NAMES_FOR_RECIPIENT_OWN_TAG
-        tag = match[3] if is_own else external_tag(signer, hiding_state, sender, match[3])
+        tag = match[3] if is_own else encrypt_tag(signer, hiding_state, sender, match[3])
         return match[1] + match[2] + tag
 
-    call_id, semicolon, tags = value.partition(b";")
+    call_id, semicolon, tags = header_value.partition(b";")
     if to_callee:
         other_tags = (
             match[3]

@@ -52,11 +52,11 @@ def external_call_id(
     return cached
 
 
-def new_call_id_for_same_worker(token: bytes, call_id: bytes) -> bytes:
-    """Return a new Call-ID that starts with `token` and hashes to the same worker process as
+def new_call_id_with_same_worker_hash(prefix: bytes, call_id: bytes) -> bytes:
+    """Return a new Call-ID that starts with `prefix` and hashes to the same worker process as
     `call_id`.
     """
-    return token + _worker_affinity_suffix(hash_call_id(token), hash_call_id(call_id))
+    return prefix + _worker_affinity_suffix(hash_call_id(prefix), hash_call_id(call_id))
 
 
 def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:

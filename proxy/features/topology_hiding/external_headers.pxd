@@ -14,7 +14,7 @@ cdef BytesBuilder _message_buffer
 cpdef bytes _external_contact(BranchAndRouteSigner signer, TopologyHidingState hiding_state,
     bytes party, bytes contact)
 @cython.locals(changes=dict, contact=bytes, index=int)
-cpdef dict external_contact_changes(
+cpdef dict header_changes_to_hide_contacts(
     BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party, Message message
 )
 @cython.locals(data=bytes, draft=BytesBuilder, offset=int, index=int, last_index=int, line=int,

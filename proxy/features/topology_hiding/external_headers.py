@@ -38,7 +38,7 @@ def _external_contact(
     return build_topology_hiding_contact(hiding_state, party, contact, info)
 
 
-def external_contact_changes(
+def header_changes_to_hide_contacts(
     signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, party: bytes, message: Message
 ) -> HeaderLineChanges:
     """Return the header changes that replace each Contact of a message with one that has this

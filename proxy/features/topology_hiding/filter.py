@@ -4,24 +4,27 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
-from proxy.core.hooks import TopologyFilter
+from proxy.core.hooks import TopologyHidingHooks
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import TopologyHidingState
-from proxy.features.topology_hiding.b2bua_tags import with_internal_dialog_ids
-from proxy.features.topology_hiding.outgoing import build_hidden_request, find_invite_hiding_state
-from proxy.features.topology_hiding.requests import unhide_request
+from proxy.features.topology_hiding.b2bua_tags import decrypt_dialog_ids_in_header
+from proxy.features.topology_hiding.outgoing import (
+    build_request_with_topology_hidden,
+    find_topology_hiding_state_of_invite,
+)
+from proxy.features.topology_hiding.requests import restore_topology_in_request
 from proxy.features.topology_hiding.responses import (
-    hide_local_response,
-    hide_response,
+    hide_topology_in_local_response,
+    hide_topology_in_response,
+    restore_topology_in_response,
     store_contact_from_stateless_2xx,
-    unhide_response,
 )
 from proxy.features.topology_hiding.via_token import ViaToken, read_via_token
 from proxy.registrar.lookup import Target
 from proxy.sip.message import Message
 
 
-class TopologyHiding(TopologyFilter):
+class TopologyHiding(TopologyHidingHooks):
     """The filter that applies topology hiding to outgoing messages and undoes it in incoming ones.
 
     It is always installed, because calls that use hiding continue even if a reloaded policy hides
@@ -36,47 +39,47 @@ class TopologyHiding(TopologyFilter):
         self._last_restored_response: Message | None = None
         self._last_via_token: ViaToken | None = None
 
-    def restore_request(
+    def undo_hiding_in_request(
         self, request: Message
     ) -> tuple[Message, TopologyHidingState | None] | None:
         """Undo topology hiding in a request that is addressed to a Contact issued by this
         server.
         """
-        return unhide_request(self.worker, request)
+        return restore_topology_in_request(self.worker, request)
 
-    def restore_response(self, response: Message) -> Message:
+    def undo_hiding_in_response(self, response: Message) -> Message:
         """Undo topology hiding in a received response: restore the Via and Record-Route headers
         that were removed from its request.
         """
         token = read_via_token(self.worker.branch_and_route_signer, response)
         if token is None:
             return response
-        restored = unhide_response(self.worker, response, token)
+        restored = restore_topology_in_response(self.worker, response, token)
         self._last_restored_response, self._last_via_token = restored, token
         return restored
 
-    def restore_replaces(self, value: bytes) -> bytes:
+    def unmask_replaces_header(self, value: bytes) -> bytes:
         """Undo topology hiding in a Replaces header value: return it with the Call-ID and tags that
         the dialog had before they were hidden.
         """
-        return with_internal_dialog_ids(self.worker.branch_and_route_signer, value)
+        return decrypt_dialog_ids_in_header(self.worker.branch_and_route_signer, value)
 
-    def hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
+    def find_hiding_state_of_invite(self, request: Message) -> TopologyHidingState | None:
         """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to.
 
         The state is read from the dialog record. If none is stored, the result is a state with
         default options, or None if the policy never uses topology hiding.
         """
-        hiding_state = find_invite_hiding_state(self.worker, request)
+        hiding_state = find_topology_hiding_state_of_invite(self.worker, request)
         return (
             TopologyHidingState()
             if hiding_state is None and self.policy_uses_topology_hiding
             else hiding_state
         )
 
-    def build_hidden_branch_request(
+    def build_outgoing_request(
         self,
-        forwarding: ForwardingState,
+        forwarding_state: ForwardingState,
         target: Target,
         branch: bytes,
         listener: int,
@@ -85,20 +88,24 @@ class TopologyHiding(TopologyFilter):
         """Build the outgoing request for a branch with the topology hidden, so that it shows only
         this server's Via and Contact.
         """
-        return build_hidden_request(forwarding, target, branch, listener, breadth)
+        return build_request_with_topology_hidden(
+            forwarding_state, target, branch, listener, breadth
+        )
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
         """Apply topology hiding to a response that is being forwarded, so that it reveals neither
         the responder's Contact nor its Record-Route.
         """
         token = self._last_via_token if response is self._last_restored_response else None
-        return hide_response(self.worker, response, datagram, dialog, token)
+        return hide_topology_in_response(self.worker, response, datagram, dialog, token)
 
-    def rewrite_local_response(self, forwarding: ForwardingState, datagram: bytes) -> bytes:
+    def hide_topology_in_generated_response(
+        self, forwarding_state: ForwardingState, datagram: bytes
+    ) -> bytes:
         """Apply topology hiding to a response that this server generates, so that it has the
         Call-ID and tags that its recipient uses.
         """
-        return hide_local_response(forwarding, datagram)
+        return hide_topology_in_local_response(forwarding_state, datagram)
 
     def on_stateless_response(self, response: Message) -> None:
         """Update the dialog from a 2xx to a re-INVITE or UPDATE that is forwarded statelessly.

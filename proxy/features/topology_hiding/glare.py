@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.constants import reason_phrase
-from proxy.dialog.bridge import read_extension_field
+from proxy.dialog.bridge import read_optional_field
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.session_timers import (
     check_session_interval,
@@ -20,25 +20,25 @@ ForwardingState = Any  # avoids a circular import
 RETRY_AFTER_HEADER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten seconds
 
 
-def raise_if_b2bua_must_respond(forwarding: ForwardingState, dialog: Dialog) -> None:
+def reject_conflicting_in_dialog_request(forwarding_state: ForwardingState, dialog: Dialog) -> None:
     """Raise `RequestRejected` if the B2BUA must respond to an in-dialog request itself.
 
     The exception holds the response to send, and the request is not forwarded. This applies to a
     re-INVITE in glare, to a re-INVITE whose session interval is too short, and to an UPDATE that
     only refreshes the session.
     """
-    if forwarding.is_invite:
-        check_session_interval(forwarding.message)
-        _reject_reinvite_on_glare(forwarding, dialog)
+    if forwarding_state.is_invite:
+        check_session_interval(forwarding_state.message)
+        _reject_reinvite_on_glare(forwarding_state, dialog)
     elif (
-        forwarding.message.method == "UPDATE"
-        and forwarding.topology_hiding_state.has_session_timers
+        forwarding_state.message.method == "UPDATE"
+        and forwarding_state.topology_hiding_state.has_session_timers
         and dialog.is_live
     ):
-        reply_to_session_refresh(forwarding, dialog)
+        reply_to_session_refresh(forwarding_state, dialog)
 
 
-def _reject_reinvite_on_glare(forwarding: ForwardingState, dialog: Dialog) -> None:
+def _reject_reinvite_on_glare(forwarding_state: ForwardingState, dialog: Dialog) -> None:
     """Reject a re-INVITE with 491 or 500 if another INVITE is pending in the dialog.
 
     The rejection is raised as `RequestRejected`. The status is 500 if the same party sent both
@@ -47,11 +47,11 @@ def _reject_reinvite_on_glare(forwarding: ForwardingState, dialog: Dialog) -> No
     The pending INVITE is found by its transaction key, which the dialog record stores. After a
     worker crash that transaction is gone, and the parties resolve glare themselves.
     """
-    worker = forwarding.worker
+    worker = forwarding_state.worker
     layer = worker.transaction_layer
-    own_invite = layer.find_cancelled_invite(forwarding.message)
+    own_invite = layer.find_cancelled_invite(forwarding_state.message)
     pending_invite = layer.server_transactions.find(
-        "INVITE", read_extension_field(dialog.encoded_record, b"asked")
+        "INVITE", read_optional_field(dialog.encoded_record, b"asked")
     )
     if (
         pending_invite is not None
@@ -61,7 +61,7 @@ def _reject_reinvite_on_glare(forwarding: ForwardingState, dialog: Dialog) -> No
         status = (
             500
             if pending_invite.transaction_user.forwarding.is_sent_by_caller
-            == forwarding.is_sent_by_caller
+            == forwarding_state.is_sent_by_caller
             else 491
         )
         raise RequestRejected(
@@ -69,4 +69,4 @@ def _reject_reinvite_on_glare(forwarding: ForwardingState, dialog: Dialog) -> No
         )
     if own_invite is not None:
         layer.timers.start(worker.now, 0.0, own_invite.transaction_user, 0)
-        dialog.update_extensions(lambda payload: {b"asked": own_invite.key})
+        dialog.update_optional_fields(lambda payload: {b"asked": own_invite.key})

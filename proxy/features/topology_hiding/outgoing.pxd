@@ -6,10 +6,10 @@ from proxy.dialog.topology_hiding cimport TopologyHidingState, read_hiding_state
 from proxy.dialog.record cimport dialog_key
 from proxy.dialog.route_set cimport remote_target
 from proxy.features.topology_hiding.b2bua_tags cimport (
-    header_changes_to_mask_dialog_ids, encode_how_dialog_ids_are_masked,
+    header_changes_to_mask_dialog_ids, encode_masking_flags_and_cseq_offset,
 )
 from proxy.features.topology_hiding.external_headers cimport (
-    external_contact_changes,
+    header_changes_to_hide_contacts,
     remove_header_lines,
     rewrite_message,
 )
@@ -31,13 +31,13 @@ cdef int VIA
                lower_vias=bytes,
                sender_target=bytes, encoded_timer=bytes, translation=bytes, token=bytes,
                lines=bytes, texts=list, routes_to_callee=bytes)
-cpdef bytes build_hidden_request(
-    ForwardingState forwarding, Target target, bytes branch, int listener, int breadth
+cpdef bytes build_request_with_topology_hidden(
+    ForwardingState forwarding_state, Target target, bytes branch, int listener, int breadth
 )
 cdef TopologyHidingState _outgoing_leg_hiding_state(Dialog dialog, TopologyHidingState hiding_state)
 @cython.locals(
     routes=list, flags=bytes, own_count=int, own_routes=bytes, to_caller=bytes, cseq="long long"
 )
 cdef TopologyHidingState _hiding_state_from_request(
-    Message request, TopologyHidingState hiding_state, ForwardingState forwarding
+    Message request, TopologyHidingState hiding_state, ForwardingState forwarding_state
 )

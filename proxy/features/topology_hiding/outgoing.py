@@ -19,7 +19,7 @@ from proxy.dialog.layout import (
     LEG_COUNT_OFFSET,
     RECORD_HEADER_BYTES,
 )
-from proxy.dialog.nat import sender_real_address
+from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.record import dialog_key
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.topology_hiding import (
@@ -27,23 +27,23 @@ from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLER,
     FLAG_HAS_DIALOG_RECORD,
     TopologyHidingState,
-    hiding_state_after_transfer,
     read_hiding_state,
+    topology_hiding_state_after_transfer,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
-    encode_how_dialog_ids_are_masked,
+    encode_masking_flags_and_cseq_offset,
     header_changes_to_mask_dialog_ids,
 )
 from proxy.features.topology_hiding.external_headers import (
     HeaderLineChanges,
-    external_contact_changes,
+    header_changes_to_hide_contacts,
     remove_header_lines,
     rewrite_message,
 )
 from proxy.features.topology_hiding.session_timers import (
     SESSION_REFRESH_METHODS,
-    adapt_timer_headers_in_request,
     parse_session_timer,
+    rewrite_session_timer_headers_in_request,
 )
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message, parse
@@ -61,30 +61,30 @@ if TYPE_CHECKING:
 VIA_TOKEN_KIND_INITIAL_REQUEST = b"n"  # an initial or out-of-dialog request
 
 
-def build_hidden_request(
-    forwarding: ForwardingState, target: Target, branch: bytes, listener: int, breadth: int
+def build_request_with_topology_hidden(
+    forwarding_state: ForwardingState, target: Target, branch: bytes, listener: int, breadth: int
 ) -> bytes:
     """Build a branch's request like `ForwardingState.build_branch_request`, then hide the topology.
 
     The removed data is encrypted into our Via and comes back in the response.
     """
-    hiding_state = forwarding.topology_hiding_state
+    hiding_state = forwarding_state.topology_hiding_state
     assert hiding_state is not None
-    forwarding.topology_hiding_state = None
+    forwarding_state.topology_hiding_state = None
     try:
-        message = parse(forwarding.build_branch_request(target, branch, listener, breadth))
+        message = parse(forwarding_state.build_branch_request(target, branch, listener, breadth))
     finally:
-        forwarding.topology_hiding_state = hiding_state
-    signer, received = forwarding.worker.branch_and_route_signer, forwarding.message
-    dialog, from_caller = forwarding.dialog, forwarding.is_sent_by_caller
+        forwarding_state.topology_hiding_state = hiding_state
+    signer, received = forwarding_state.worker.branch_and_route_signer, forwarding_state.message
+    dialog, from_caller = forwarding_state.dialog, forwarding_state.is_sent_by_caller
     kind = DIRECTION_TO_CALLER if from_caller else DIRECTION_TO_CALLEE  # where its responses go
     if not message.to_tag and message.method != "CANCEL":
         kind = VIA_TOKEN_KIND_INITIAL_REQUEST
-        hiding_state = _hiding_state_from_request(message, hiding_state, forwarding)
+        hiding_state = _hiding_state_from_request(message, hiding_state, forwarding_state)
     elif (
         not from_caller and not hiding_state.routes_to_callee and not hiding_state.has_dialog_record
     ):
-        routes_to_callee = _route_set_to_callee(received, forwarding.source)
+        routes_to_callee = _route_set_to_callee(received, forwarding_state.source)
         flags, prefix, own_routes, to_caller, _ = hiding_state.to_fields()
         hiding_state = TopologyHidingState(flags, prefix, own_routes, to_caller, routes_to_callee)
     top_via_index = message.first_header_index(VIA)
@@ -98,25 +98,25 @@ def build_hidden_request(
     if message.method != "ACK":  # an ACK gets no response
         lower_vias = b", ".join(message.headers(VIA)[1:])
         sender_target = (
-            _sender_remote_target(forwarding)
+            _sender_remote_target(forwarding_state)
             if hiding_state.has_dialog_record and kind != VIA_TOKEN_KIND_INITIAL_REQUEST
             else b""
         )
         timer = parse_session_timer(received, b"uas") if hiding_state.has_session_timers else None
         encoded_timer = b"" if timer is None else timer.encode()
-        translation = kind + encode_how_dialog_ids_are_masked(outgoing_state, to_callee)
+        translation = kind + encode_masking_flags_and_cseq_offset(outgoing_state, to_callee)
         texts = [translation, lower_vias, sender_target, encoded_timer, *hiding_state.to_fields()]
         token = encrypt_token(signer, message.branch, texts, True)
         changes[top_via_index] = message.value(top_via_index) + b";th=" + token
     if outgoing_state.call_id_prefix or outgoing_state.is_b2bua:
         changes |= header_changes_to_mask_dialog_ids(signer, outgoing_state, to_callee, message)
-    changes |= external_contact_changes(
+    changes |= header_changes_to_hide_contacts(
         signer, outgoing_state, DIRECTION_TO_CALLER if to_callee else DIRECTION_TO_CALLEE, message
     )
     lines = b""
     has_timers = hiding_state.has_session_timers or outgoing_state.has_session_timers
     if has_timers and message.method in SESSION_REFRESH_METHODS:
-        timer_changes, lines = adapt_timer_headers_in_request(
+        timer_changes, lines = rewrite_session_timer_headers_in_request(
             message, dialog, outgoing_state, to_callee
         )
         changes |= timer_changes
@@ -138,11 +138,11 @@ def _outgoing_leg_hiding_state(
         return hiding_state
     return read_hiding_state(
         dialog.encoded_record, dialog.callee_leg_offset
-    ) or hiding_state_after_transfer(hiding_state)
+    ) or topology_hiding_state_after_transfer(hiding_state)
 
 
 def _hiding_state_from_request(
-    request: Message, hiding_state: TopologyHidingState, forwarding: ForwardingState
+    request: Message, hiding_state: TopologyHidingState, forwarding_state: ForwardingState
 ) -> TopologyHidingState:
     """Return `hiding_state` completed with the data of an outgoing initial request.
 
@@ -152,10 +152,10 @@ def _hiding_state_from_request(
     """
     routes, flags = request.values(RECORD_ROUTE), hiding_state.flags
     own_count = 2 if routes and contains_text(routes[0], b";r2=on") else 1
-    if forwarding.dialog is not None:
+    if forwarding_state.dialog is not None:
         flags += FLAG_HAS_DIALOG_RECORD
         if hiding_state.is_b2bua:
-            cseq = forwarding.message.cseq  # signed when compiled, because it may be 0
+            cseq = forwarding_state.message.cseq  # signed when compiled, because it may be 0
             flags += b"%d" % (cseq - 1)
     own_routes, to_caller = b", ".join(routes[:own_count]), b", ".join(routes[own_count:])
     return TopologyHidingState(
@@ -163,19 +163,25 @@ def _hiding_state_from_request(
     )
 
 
-def _sender_remote_target(forwarding: ForwardingState) -> bytes:
+def _sender_remote_target(forwarding_state: ForwardingState) -> bytes:
     """Return the Contact and real (NAT) address of an INVITE's or UPDATE's sender, space-separated.
 
     They become the sender's remote target if the request is accepted. Other methods give empty
     bytes.
     """
-    if forwarding.message.method not in ("INVITE", "UPDATE"):
+    if forwarding_state.message.method not in ("INVITE", "UPDATE"):
         return b""
-    contact = remote_target(forwarding.message)
-    return contact + b" " + sender_real_address(contact, forwarding.message, forwarding.source)
+    contact = remote_target(forwarding_state.message)
+    return (
+        contact
+        + b" "
+        + sender_nat_address(contact, forwarding_state.message, forwarding_state.source)
+    )
 
 
-def find_invite_hiding_state(worker: WorkerContext, request: Message) -> TopologyHidingState | None:
+def find_topology_hiding_state_of_invite(
+    worker: WorkerContext, request: Message
+) -> TopologyHidingState | None:
     """Return the topology hiding state of the INVITE that an ACK or CANCEL belongs to. Return None
     if that call does not use topology hiding.
     """

@@ -10,10 +10,10 @@ from typing import Any, Final
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import dialog_key, find_leg_offset
-from proxy.dialog.topology_hiding import TopologyHidingState, hiding_state_of_leg
+from proxy.dialog.topology_hiding import TopologyHidingState, topology_hiding_state_of_leg
 from proxy.features.topology_hiding.b2bua_tags import (
-    with_external_dialog_ids,
-    with_internal_dialog_ids,
+    decrypt_dialog_ids_in_header,
+    encrypt_dialog_ids_in_header,
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
 from proxy.sip.header_ids import REPLACES
@@ -23,19 +23,19 @@ from proxy.sip.references import DIALOG_TAG_PARAM_PATTERN, split_replaces_value
 _HEADERS_REFERENCING_A_DIALOG: Final = (b"Replaces", b"Target-Dialog", b"Join")
 
 
-def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog | None:
+def find_referenced_dialog(worker: Any, request: Message, dialog_id: bytes) -> Dialog | None:
     """Return the dialog that a request's Replaces, Join or Target-Dialog header refers to, or None.
-    The dialog must have the ID `did`, which this proxy assigned to it.
+    The dialog must have the ID `dialog_id`, which this proxy assigned to it.
     """
     for index in _indexes_of_headers_naming_a_dialog(request):
-        call_id, _, tag_params = with_internal_dialog_ids(
+        call_id, _, tag_params = decrypt_dialog_ids_in_header(
             worker.branch_and_route_signer, request.value(index)
         ).partition(b";")
         tags = [match[3] for match in DIALOG_TAG_PARAM_PATTERN.finditer(tag_params)]
         for tag in tags:
-            for key in (dialog_key(call_id, tag), dialog_key(call_id, tag) + b"\0" + did):
+            for key in (dialog_key(call_id, tag), dialog_key(call_id, tag) + b"\0" + dialog_id):
                 dialog: Dialog | None = worker.dialog_tracker.get_dialog(key)
-                if dialog is None or dialog.did != did:
+                if dialog is None or dialog.did != dialog_id:
                     continue
                 legs = [find_leg_offset(dialog.encoded_record, leg_tag) for leg_tag in tags]
                 dialog.callee_leg_offset = max(legs)
@@ -44,7 +44,7 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
     return None
 
 
-def replaces_and_join_header_changes(
+def translate_dialog_reference_headers(
     signer: BranchAndRouteSigner,
     request: Message,
     hiding_state: TopologyHidingState,
@@ -56,8 +56,8 @@ def replaces_and_join_header_changes(
     changes: dict[int, bytes | None] = {}
     for index in _indexes_of_headers_naming_a_dialog(request):
         received = request.value(index)
-        external_value = with_external_dialog_ids(
-            signer, hiding_state, to_callee, with_internal_dialog_ids(signer, received)
+        external_value = encrypt_dialog_ids_in_header(
+            signer, hiding_state, to_callee, decrypt_dialog_ids_in_header(signer, received)
         )
         if external_value != received:
             changes[index] = external_value
@@ -73,7 +73,7 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
         return None
     index = request.first_header_index(REPLACES)
     received = request.value(index)
-    external_value = internal_value = with_internal_dialog_ids(
+    external_value = internal_value = decrypt_dialog_ids_in_header(
         worker.branch_and_route_signer, received
     )
     call_id, to_tag, from_tag = split_replaces_value(internal_value)
@@ -81,9 +81,11 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
         dialog = worker.dialog_tracker.get_dialog(dialog_key(call_id, caller))
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(callee)
-        hiding_state = None if record is None or leg is None else hiding_state_of_leg(record, leg)
+        hiding_state = (
+            None if record is None or leg is None else topology_hiding_state_of_leg(record, leg)
+        )
         if hiding_state is not None:
-            external_value = with_external_dialog_ids(
+            external_value = encrypt_dialog_ids_in_header(
                 worker.branch_and_route_signer, hiding_state, callee == to_tag, internal_value
             )
     return (

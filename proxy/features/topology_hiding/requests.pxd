@@ -7,12 +7,12 @@ from proxy.dialog.topology_hiding cimport (
     read_hiding_state,
     move_user_part_to_parameters,
 )
-from proxy.dialog.record cimport read_leg_string, read_dialog_string
+from proxy.dialog.record cimport read_leg_field, read_dialog_string
 from proxy.features.topology_hiding.b2bua_tags cimport (
     DecodedB2buaTag,
-    header_changes_to_unmask_dialog_ids,
+    header_changes_to_restore_dialog_ids,
     decode_b2bua_tag,
-    encode_how_dialog_ids_are_masked,
+    encode_masking_flags_and_cseq_offset,
 )
 from proxy.features.topology_hiding.external_headers cimport remove_header_lines, rewrite_message
 from proxy.core.signing.encryption cimport decrypt_token
@@ -28,7 +28,7 @@ cdef int CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX, REPLACES, ROUTE
 @cython.locals(party=DecodedB2buaTag, request_uri=bytes, uri=Uri, tag_flag=bytes, restored=Message,
                from_callee=bint, signer=BranchAndRouteSigner, direction=bytes, did=bytes,
                match=tuple)
-cpdef tuple unhide_request(WorkerContext worker, Message request)
+cpdef tuple restore_topology_in_request(WorkerContext worker, Message request)
 cdef bint _is_b2bua_contact(Uri uri, TopologyHidingState hiding_state) except -1
 cdef Message _with_internal_ids(BranchAndRouteSigner signer, Message request, bytes translation)
 @cython.locals(lines=bytes, dialog_state=TopologyHidingState, changes=dict)
@@ -40,6 +40,8 @@ cdef tuple _hiding_state_from_contact(WorkerContext worker, Uri uri)
 @cython.locals(dialog=Dialog, hiding_state=TopologyHidingState, is_caller=bint, payload=bytes,
                leg=Py_ssize_t,
                contact=bytes)
-cdef tuple _hiding_state_from_dialog(WorkerContext worker, Message request, bytes did, bytes party)
+cdef tuple _hiding_state_from_dialog(
+    WorkerContext worker, Message request, bytes dialog_id, bytes party
+)
 @cython.locals(own_routes=bytes, hidden_routes=bytes)
 cdef bytes _build_unhidden_route_value(TopologyHidingState hiding_state, bytes party)

@@ -15,14 +15,14 @@ import cython
 from proxy.core.signing.encryption import decrypt_token
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.layout import CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX
-from proxy.dialog.record import read_dialog_string, read_leg_string
+from proxy.dialog.record import read_dialog_string, read_leg_field
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     FLAG_KEEP_CONTACT_USER,
     HIDING_STATE_FIELD_COUNT,
     TopologyHidingState,
-    build_cseq_offset_fields,
+    build_fields_for_cseq_renumbering,
     move_user_part_to_parameters,
     read_hiding_state,
 )
@@ -31,8 +31,8 @@ from proxy.features.topology_hiding.b2bua_tags import (
     FLAG_TRANSLATE_CALL_ID,
     FLAG_TRANSLATE_TAGS,
     decode_b2bua_tag,
-    encode_how_dialog_ids_are_masked,
-    header_changes_to_unmask_dialog_ids,
+    encode_masking_flags_and_cseq_offset,
+    header_changes_to_restore_dialog_ids,
     to_tag_from_replaces,
 )
 from proxy.features.topology_hiding.external_headers import (
@@ -43,13 +43,13 @@ from proxy.features.topology_hiding.external_headers import (
 )
 from proxy.features.topology_hiding.replaces import (
     find_referenced_dialog,
-    replaces_and_join_header_changes,
+    translate_dialog_reference_headers,
     translate_replaces,
 )
 from proxy.sip.header_ids import REPLACES, ROUTE
 from proxy.sip.headers import split_commas
 from proxy.sip.message import Message, parse
-from proxy.sip.references import shift_cseq_references
+from proxy.sip.references import renumber_cseq_in_rack_and_event
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
 
 
-def unhide_request(
+def restore_topology_in_request(
     worker: WorkerContext, request: Message
 ) -> tuple[Message, TopologyHidingState | None] | None:
     """Undo topology hiding in a received request. Return None if there is nothing to undo.
@@ -94,7 +94,7 @@ def unhide_request(
     match = _hiding_state_from_contact(worker, uri)
     if match is not None:
         restored = _with_internal_ids(
-            signer, request, encode_how_dialog_ids_are_masked(match[1], from_callee)
+            signer, request, encode_masking_flags_and_cseq_offset(match[1], from_callee)
         )
         return _restore_target_and_route(signer, restored, direction, match[0], match[1])
     # In a spiral, the internal Call-ID may itself be a masked one.
@@ -112,8 +112,8 @@ def _unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, 
     """Translate a new INVITE's Replaces header to the Call-ID and tags that its receiver knows.
 
     Return None if the header needs no change. Otherwise return `(translated INVITE, None)`, which
-    `unhide_request` passes on as its own result. The second item is None because a new INVITE has
-    no topology hiding state.
+    `restore_topology_in_request` passes on as its own result. The second item is None because a new
+    INVITE has no topology hiding state.
     """
     message = translate_replaces(worker, request)
     return None if message is None else (message, None)
@@ -138,12 +138,12 @@ def _with_internal_ids(
     request.
 
     `translation` says which of the three are masked, in the format of
-    `encode_how_dialog_ids_are_masked`. A request without a To tag is returned unchanged.
+    `encode_masking_flags_and_cseq_offset`. A request without a To tag is returned unchanged.
     """
     if not request.to_tag or not translation:
         return request
     return parse(
-        rewrite_message(request, header_changes_to_unmask_dialog_ids(signer, request, translation))
+        rewrite_message(request, header_changes_to_restore_dialog_ids(signer, request, translation))
     )
 
 
@@ -169,12 +169,12 @@ def _restore_target_and_route(
         changes: HeaderLineChanges = {}
         remove_header_lines(changes, request, request.first_header_index(ROUTE))
         if request.method == "NOTIFY":  # its Event id is the REFER's external CSeq
-            changes |= shift_cseq_references(
+            changes |= renumber_cseq_in_rack_and_event(
                 request, partial(add, hiding_state.cseq_offset(party == DIRECTION_TO_CALLER))
             )
         lines = b"Route: " + _build_unhidden_route_value(hiding_state, party) + b"\r\n"
     else:
-        changes = replaces_and_join_header_changes(
+        changes = translate_dialog_reference_headers(
             signer, request, hiding_state, party == DIRECTION_TO_CALLEE
         )
     if not contact:
@@ -198,23 +198,24 @@ def _hiding_state_from_contact(
 
 
 def _hiding_state_from_dialog(
-    worker: WorkerContext, request: Message, did: bytes | None, party: bytes
+    worker: WorkerContext, request: Message, dialog_id: bytes | None, party: bytes
 ) -> tuple[bytes, TopologyHidingState] | None:
     """Look up the real Contact of a request's recipient and the call's topology hiding state.
 
-    Return them as a pair, or None if the dialog record or either value is missing. `did` is the
-    dialog ID that the request carries. `party` is `DIRECTION_TO_CALLER` or `DIRECTION_TO_CALLEE`.
+    Return them as a pair, or None if the dialog record or either value is missing. `dialog_id` is
+    the dialog ID that the request carries. `party` is `DIRECTION_TO_CALLER` or
+    `DIRECTION_TO_CALLEE`.
 
     The callee's first request in B2BUA mode also stores the callee's CSeq offset in the record.
     """
-    if worker.dialog_tracker is None or not did:
+    if worker.dialog_tracker is None or not dialog_id:
         return None
     dialog = (
-        worker.dialog_tracker.match_dialog(request, did)
+        worker.dialog_tracker.match_dialog(request, dialog_id)
         if request.to_tag
-        else find_referenced_dialog(worker, request, did)
+        else find_referenced_dialog(worker, request, dialog_id)
     )
-    if dialog is None or dialog.did != did:
+    if dialog is None or dialog.did != dialog_id:
         return None
     hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
     is_caller = party == DIRECTION_TO_CALLER
@@ -225,9 +226,9 @@ def _hiding_state_from_dialog(
         and hiding_state.needs_callee_cseq_offset()
     ):
         dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
-        dialog.update_extensions(
+        dialog.update_optional_fields(
             partial(
-                build_cseq_offset_fields,
+                build_fields_for_cseq_renumbering,
                 leg_offset=dialog.callee_leg_offset,
                 first_cseq=request.cseq,
             )
@@ -237,7 +238,7 @@ def _hiding_state_from_dialog(
     contact = (
         read_dialog_string(payload, CALLER_CONTACT_INDEX)
         if is_caller
-        else read_leg_string(payload, leg, LEG_CONTACT_INDEX)
+        else read_leg_field(payload, leg, LEG_CONTACT_INDEX)
     )
     return (contact, hiding_state) if contact and hiding_state is not None else None
 

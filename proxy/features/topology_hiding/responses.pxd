@@ -5,15 +5,15 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport (
     TopologyHidingState,
     build_topology_hiding_contact,
-    are_server_routes_stored,
+    are_own_record_routes_stored,
 )
 from proxy.features.topology_hiding.b2bua_tags cimport (
-    header_changes_to_unmask_dialog_ids, header_changes_to_mask_dialog_ids,
+    header_changes_to_restore_dialog_ids, header_changes_to_mask_dialog_ids,
 )
 from proxy.features.topology_hiding.call_ids cimport external_call_id
 from proxy.features.topology_hiding.via_token cimport ViaToken, read_via_token
 from proxy.features.topology_hiding.external_headers cimport (
-    external_contact_changes,
+    header_changes_to_hide_contacts,
     remove_header_lines,
     rewrite_message,
 )
@@ -26,11 +26,13 @@ cdef int CONTACT, RECORD_ROUTE, VIA
 cdef bytes VIA_TOKEN_KIND_INITIAL_REQUEST, DIRECTION_TO_CALLEE, DIRECTION_TO_CALLER
 
 @cython.locals(hiding_state=TopologyHidingState, top_via_index=int, changes=dict, lines=bytes)
-cpdef Message unhide_response(WorkerContext worker, Message response, ViaToken token=*)
+cpdef Message restore_topology_in_response(
+    WorkerContext worker, Message response, ViaToken via_token=*
+)
 @cython.locals(kind=bytes, hiding_state=TopologyHidingState, message=Message, first_route=int,
                changes=dict, lines=bytes, party=bytes, has_timers=bint)
-cpdef bytes hide_response(
-    WorkerContext worker, Message response, bytes datagram, Dialog dialog=*, ViaToken token=*
+cpdef bytes hide_topology_in_response(
+    WorkerContext worker, Message response, bytes datagram, Dialog dialog=*, ViaToken via_token=*
 )
 @cython.locals(top_via_index=int, head=int, rest_at=int, rest=int)
 cdef bint _is_response_minus_top_via(bytes datagram, Message response) except -1

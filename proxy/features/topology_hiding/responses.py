@@ -16,25 +16,25 @@ from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,
-    are_server_routes_stored,
-    build_hiding_state_fields,
+    are_own_record_routes_stored,
     build_topology_hiding_contact,
+    encode_topology_hiding_state,
 )
 from proxy.features.topology_hiding.b2bua_tags import (
     FLAG_TRANSLATE_TAGS,
     header_changes_to_mask_dialog_ids,
-    header_changes_to_unmask_dialog_ids,
+    header_changes_to_restore_dialog_ids,
 )
 from proxy.features.topology_hiding.call_ids import external_call_id
 from proxy.features.topology_hiding.external_headers import (
-    external_contact_changes,
+    header_changes_to_hide_contacts,
     remove_header_lines,
     rewrite_message,
 )
 from proxy.features.topology_hiding.outgoing import VIA_TOKEN_KIND_INITIAL_REQUEST
 from proxy.features.topology_hiding.session_timers import (
     SESSION_REFRESH_METHODS,
-    store_and_adapt_timers_in_2xx,
+    negotiate_session_timers_in_2xx,
 )
 from proxy.features.topology_hiding.via_token import ViaToken, read_via_token
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, VIA
@@ -49,25 +49,27 @@ if TYPE_CHECKING:
     from proxy.core.forwarding import ForwardingState
 
 
-def unhide_response(
-    worker: WorkerContext, response: Message, token: ViaToken | None = None
+def restore_topology_in_response(
+    worker: WorkerContext, response: Message, via_token: ViaToken | None = None
 ) -> Message:
     """Undo topology hiding on a received response; other responses are returned unchanged.
 
-    `token` is the one in the response's Via, if it has already been read.
+    `via_token` is the one in the response's Via, if it has already been read.
     """
-    if token is None:
-        token = read_via_token(worker.branch_and_route_signer, response)
-    if token is None:
+    if via_token is None:
+        via_token = read_via_token(worker.branch_and_route_signer, response)
+    if via_token is None:
         return response
-    hiding_state, top_via_index = token.hiding_state, response.first_header_index(VIA)
-    changes = header_changes_to_unmask_dialog_ids(
-        worker.branch_and_route_signer, response, token.dialog_id_translation
+    hiding_state, top_via_index = via_token.hiding_state, response.first_header_index(VIA)
+    changes = header_changes_to_restore_dialog_ids(
+        worker.branch_and_route_signer, response, via_token.dialog_id_translation
     )
-    changes[top_via_index] = response.value(top_via_index) + b"\r\nVia: " + token.hidden_via_values
+    changes[top_via_index] = (
+        response.value(top_via_index) + b"\r\nVia: " + via_token.hidden_via_values
+    )
     lines = b""
     if (
-        token.direction_or_initial_marker == VIA_TOKEN_KIND_INITIAL_REQUEST
+        via_token.direction_or_initial_marker == VIA_TOKEN_KIND_INITIAL_REQUEST
         and hiding_state.server_routes
         and response.status < 300
     ):
@@ -78,23 +80,23 @@ def unhide_response(
     return parse(rewrite_message(response, changes, lines))
 
 
-def hide_response(
+def hide_topology_in_response(
     worker: WorkerContext,
     response: Message,
     datagram: bytes,
     dialog: Dialog | None = None,
-    token: ViaToken | None = None,
+    via_token: ViaToken | None = None,
 ) -> bytes:
     """Apply topology hiding to a response that is about to be forwarded; return the bytes to send.
 
     `datagram` is `response` as it would be sent without hiding. Pass the response's `dialog` and
-    the `token` in its Via if they have already been looked up.
+    the `via_token` in its Via if they have already been looked up.
     """
-    if token is None:
-        token = read_via_token(worker.branch_and_route_signer, response)
-    if token is None:
+    if via_token is None:
+        via_token = read_via_token(worker.branch_and_route_signer, response)
+    if via_token is None:
         return datagram
-    kind, hiding_state = token.direction_or_initial_marker, token.hiding_state
+    kind, hiding_state = via_token.direction_or_initial_marker, via_token.hiding_state
     message = response if _is_response_minus_top_via(datagram, response) else parse(datagram)
     changes = header_changes_to_mask_dialog_ids(
         worker.branch_and_route_signer, hiding_state, kind == DIRECTION_TO_CALLEE, message
@@ -116,18 +118,18 @@ def hide_response(
         if message.to_tag and dialog is not None:
             _store_hiding_state(worker.branch_and_route_signer, response, hiding_state, dialog)
     party = DIRECTION_TO_CALLER if kind == DIRECTION_TO_CALLEE else DIRECTION_TO_CALLEE
-    changes |= external_contact_changes(
+    changes |= header_changes_to_hide_contacts(
         worker.branch_and_route_signer, hiding_state, party, message
     )
     # after a transfer, only the responder's leg may have a session timer
     has_timers = hiding_state.has_session_timers or (
         hiding_state.has_dialog_record
-        and contains_text(token.dialog_id_translation, FLAG_TRANSLATE_TAGS)
+        and contains_text(via_token.dialog_id_translation, FLAG_TRANSLATE_TAGS)
     )
     lines = b""
     if has_timers and message.status >= 200 and message.cseq_method in SESSION_REFRESH_METHODS:
-        timer_changes, lines = store_and_adapt_timers_in_2xx(
-            worker, dialog, message, token.encoded_session_timer, kind != DIRECTION_TO_CALLEE
+        timer_changes, lines = negotiate_session_timers_in_2xx(
+            worker, dialog, message, via_token.encoded_session_timer, kind != DIRECTION_TO_CALLEE
         )
         changes |= timer_changes
     return rewrite_message(message, changes, lines)
@@ -186,8 +188,8 @@ def store_contact_from_stateless_2xx(worker: WorkerContext, response: Message) -
     if token is not None and token.sender_remote_target:
         dialog = _find_response_dialog(worker, response, token.hiding_state, False)
         if dialog is not None:
-            contact, _, real_address = token.sender_remote_target.partition(b" ")
-            dialog.on_target_refresh(contact, real_address, b"", b"")
+            contact, _, nat_address = token.sender_remote_target.partition(b" ")
+            dialog.on_target_refresh(contact, nat_address, b"", b"")
 
 
 def _with_callee_routes(
@@ -227,36 +229,40 @@ def _store_hiding_state(
     dialog: Dialog,
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
-    if are_server_routes_stored(dialog.encoded_record, response.to_tag, hiding_state):
+    if are_own_record_routes_stored(dialog.encoded_record, response.to_tag, hiding_state):
         return
     external_id = external_call_id(
         signer, hiding_state.call_id_prefix, response.call_id, response.from_tag
     )
     call_id = b"" if external_id == response.call_id else external_id
-    dialog.update_extensions(
-        partial(build_hiding_state_fields, response.to_tag, hiding_state, call_id)
+    dialog.update_optional_fields(
+        partial(encode_topology_hiding_state, response.to_tag, hiding_state, call_id)
     )
 
 
-def hide_local_response(forwarding: ForwardingState, datagram: bytes) -> bytes:
+def hide_topology_in_local_response(forwarding_state: ForwardingState, datagram: bytes) -> bytes:
     """Apply topology hiding to this server's own response to an in-dialog request.
 
     The response gets the Call-ID and tags that the request's sender knows.
     """
-    hiding_state = forwarding.topology_hiding_state
-    if hiding_state is None or not hiding_state.call_id_prefix or not forwarding.message.to_tag:
+    hiding_state = forwarding_state.topology_hiding_state
+    if (
+        hiding_state is None
+        or not hiding_state.call_id_prefix
+        or not forwarding_state.message.to_tag
+    ):
         return datagram
     message = parse(datagram)
     changes = header_changes_to_mask_dialog_ids(
-        forwarding.worker.branch_and_route_signer,
+        forwarding_state.worker.branch_and_route_signer,
         hiding_state,
-        not forwarding.is_sent_by_caller,
+        not forwarding_state.is_sent_by_caller,
         message,
     )
     lines = b""
     if 200 <= message.status < 300 and not message.has(CONTACT):
-        party = DIRECTION_TO_CALLEE if forwarding.is_sent_by_caller else DIRECTION_TO_CALLER
+        party = DIRECTION_TO_CALLEE if forwarding_state.is_sent_by_caller else DIRECTION_TO_CALLER
         lines = b"Contact: %b\r\n" % build_topology_hiding_contact(
-            hiding_state, party, forwarding.request_uri
+            hiding_state, party, forwarding_state.request_uri
         )
     return rewrite_message(message, changes, lines)

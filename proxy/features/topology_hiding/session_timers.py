@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from proxy.dialog.bridge import CallPartyReference, read_bridge, read_extension_field
-from proxy.dialog.bridged import bridged_dialog
+from proxy.dialog.bridge import CallPartyReference, read_bridge_state, read_optional_field
+from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER, FLAGS_OFFSET
-from proxy.dialog.nat import sender_real_address
+from proxy.dialog.nat import sender_nat_address
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.session_timers import (
     SessionTimer,
@@ -86,20 +86,23 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
 # -- requests -------------------------------------------------------------------------------------
 
 
-def adapt_timer_headers_in_request(
-    request: Message, dialog: Dialog | None, receiver_hiding: TopologyHidingState, to_callee: bool
+def rewrite_session_timer_headers_in_request(
+    request: Message,
+    dialog: Dialog | None,
+    recipient_hiding_state: TopologyHidingState,
+    to_callee: bool,
 ) -> tuple[HeaderLineChanges, bytes]:
     """Adapt the session timer headers (RFC 4028) of a re-INVITE or UPDATE for forwarding.
 
     Return a pair: the changes to existing headers, and the header lines to add. Together they
     replace the sender's session timer with the timer of the receiver's leg.
     """
-    if not receiver_hiding.has_session_timers:  # that leg has no refresher
+    if not recipient_hiding_state.has_session_timers:  # that leg has no refresher
         return strip_timer_headers(request), b""
     timers = (
         {}
         if dialog is None
-        else decode_session_timers(read_extension_field(dialog.encoded_record, b"timers"))
+        else decode_session_timers(read_optional_field(dialog.encoded_record, b"timers"))
     )
     timer = timers.get(not to_callee)
     session = b"" if timer is None else timer.session_expires_line(b"uac", b"uas")
@@ -131,13 +134,13 @@ def check_session_interval(request: Message) -> None:
         )
 
 
-def reply_to_session_refresh(forwarding: ForwardingState, dialog: Dialog) -> None:
+def reply_to_session_refresh(forwarding_state: ForwardingState, dialog: Dialog) -> None:
     """Respond 200 to an UPDATE that only refreshes the session, without forwarding it.
 
     The other party may not support UPDATE, and has its own session timer. The response is raised as
     `RequestRejected`.
     """
-    request, timer = forwarding.message, parse_session_timer(forwarding.message, b"uas")
+    request, timer = forwarding_state.message, parse_session_timer(forwarding_state.message, b"uas")
     has_identity = request.has(P_ASSERTED_IDENTITY) or request.has(REMOTE_PARTY_ID)
     if timer is None or request.body or has_identity:
         return
@@ -145,9 +148,9 @@ def reply_to_session_refresh(forwarding: ForwardingState, dialog: Dialog) -> Non
     contact = remote_target(request)
     dialog.on_in_dialog_request(request)
     dialog.on_target_refresh(
-        contact, sender_real_address(contact, request, forwarding.source), b"", b""
+        contact, sender_nat_address(contact, request, forwarding_state.source), b"", b""
     )
-    store_session_timers(forwarding.worker, dialog, {dialog.from_caller: timer})
+    store_session_timers(forwarding_state.worker, dialog, {dialog.from_caller: timer})
     raise RequestRejected("OK", 200, _granted_timer_headers(timer))
 
 
@@ -165,7 +168,7 @@ def _granted_timer_headers(timer: SessionTimer) -> bytes:
     )
 
 
-def store_and_adapt_timers_in_2xx(
+def negotiate_session_timers_in_2xx(
     worker: Any, dialog: Dialog | None, response: Message, requested_timer: bytes, from_caller: bool
 ) -> tuple[HeaderLineChanges, bytes]:
     """Handle the session timer headers (RFC 4028) of a 2xx that is forwarded in B2BUA mode.
@@ -179,7 +182,7 @@ def store_and_adapt_timers_in_2xx(
     """
     session_timer = decode_session_timer(requested_timer) if requested_timer else None
     responder_timer = parse_session_timer(response, b"uac")
-    bridge = None if dialog is None else read_bridge(dialog.encoded_record)
+    bridge = None if dialog is None else read_bridge_state(dialog.encoded_record)
     if dialog is not None and bridge is None:
         store_session_timers(
             worker, dialog, {from_caller: session_timer, not from_caller: responder_timer}
@@ -191,7 +194,7 @@ def store_and_adapt_timers_in_2xx(
         )
         _store_bridged_leg_session_timer(worker, dialog, sender_timer)
         _store_bridged_leg_session_timer(
-            worker, bridged_dialog(worker.dialog_tracker, dialog), receiver_timer
+            worker, find_other_dialog_of_bridge(worker.dialog_tracker, dialog), receiver_timer
         )
     return strip_timer_headers(response), b"" if session_timer is None else _granted_timer_headers(
         session_timer
@@ -219,7 +222,7 @@ def _store_bridged_leg_session_timer(
 
     Do nothing unless the call is bridged and in B2BUA mode.
     """
-    bridge = None if dialog is None else read_bridge(dialog.encoded_record)
+    bridge = None if dialog is None else read_bridge_state(dialog.encoded_record)
     if dialog is not None and bridge is not None and is_dialog_in_b2bua_mode(dialog.encoded_record):
         store_session_timers(worker, dialog, {not bridge.has_caller_left: timer})
 
@@ -255,10 +258,10 @@ def store_session_timers(
         any(timers_by_leg.values())
         or get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_SESSION_TIMER
     ):
-        dialog.edit_record(edit)
+        dialog.modify_record(edit)
 
 
-def store_sent_sdp(dialog: Dialog, call_end: CallPartyReference, sdp: bytes) -> None:
+def store_sent_sdp(dialog: Dialog, call_party: CallPartyReference, sdp: bytes) -> None:
     """Store the SDP last sent to a party in B2BUA mode, so that a session refresh can repeat it.
 
     See RFC 4028 §7.4. SDP sent to the caller is stored as the callee's SDP, and vice versa.
@@ -266,10 +269,10 @@ def store_sent_sdp(dialog: Dialog, call_end: CallPartyReference, sdp: bytes) -> 
     stored_sdp = sdp if len(sdp) <= MAX_DIALOG_SDP_BYTES else b""
 
     def edit(record: DialogRecord) -> bool:
-        leg = record.find_callee(call_end.callee_tag)
+        leg = record.find_callee(call_party.callee_tag)
         if leg is not None:
-            (leg if call_end.is_caller else record.caller).sdp = stored_sdp
+            (leg if call_party.is_caller else record.caller).sdp = stored_sdp
         return leg is not None
 
     if sdp and is_dialog_in_b2bua_mode(dialog.encoded_record):
-        dialog.edit_record(edit)
+        dialog.modify_record(edit)

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH
-from proxy.core.client_request import STATUS_UNREACHABLE, UacRequest, ignore_status
+from proxy.core.client_request import STATUS_UNREACHABLE, UacRequest, noop_status_callback
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import party_address_after_reconnect
 from proxy.core.request import ServerRequest
@@ -21,10 +21,10 @@ from proxy.dialog import layout
 from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
     CallPartyReference,
-    is_departed_party_caller,
-    is_leg_answered_by_server,
-    is_party_present,
-    read_bridge,
+    has_caller_left_call,
+    is_leg_answered_locally,
+    is_party_still_in_call,
+    read_bridge_state,
     read_transfer_state,
 )
 from proxy.dialog.cseq_shift import allocate_cseq
@@ -39,13 +39,13 @@ from proxy.dialog.deadlines import (
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import list_profile_keys, read_extension_field_value
+from proxy.dialog.fields import list_profile_keys, read_optional_field_value
 from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
-    DialogRouting,
     HeadersAndBody,
+    InDialogDestination,
     build_in_dialog_request,
-    routing_to_party,
+    in_dialog_destination_of,
 )
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.replication_wait import RecentlySeenMessages
@@ -58,10 +58,10 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.trunk_auth import find_gateway_of_call_leg, new_cnonce
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.toll_fraud.destinations import may_originate_in_dialog_request
+from proxy.features.toll_fraud.destinations import may_send_generated_in_dialog_request
 from proxy.features.topology_hiding.b2bua_tags import (
     header_changes_for_cseq_shift,
-    mask_tag_and_cseq_in_request,
+    rewrite_tag_and_cseq_for_recipient,
     unmask_tags_in_response,
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
@@ -119,8 +119,10 @@ class InDialogSender:
         calls = self.worker.features.get(CallTracker)
         return None if calls is None else calls.bridged_calls
 
-    def run_pending_dialog_actions(self, key: bytes, is_triggered_by_message: bool = False) -> None:
-        """Carry out the actions that are due according to the record of the dialog `key`.
+    def send_due_requests_for_dialog(
+        self, dialog_key: bytes, is_triggered_by_message: bool = False
+    ) -> None:
+        """Carry out the actions that are due according to the record of the dialog `dialog_key`.
 
         An action may be a BYE, a keepalive ping, the release of the media relay, or the next step
         of a transfer. Other processes request this when the dialog's timer expires.
@@ -128,7 +130,7 @@ class InDialogSender:
         `is_triggered_by_message` means that a SIP message of the call just arrived. A transfer then
         continues on this node even if a cluster peer still seems to be handling it.
         """
-        dialog = self._load_dialog_owned_by_this_node(key)
+        dialog = self._load_dialog_owned_by_this_node(dialog_key)
         if dialog is None:
             return
         if not dialog.is_live:
@@ -159,7 +161,7 @@ class InDialogSender:
         elif record.next_check_at <= self.worker.wall:
             self._send_due_pings(dialog, pings_due(record, self.worker.wall, self.timer_settings))
         elif not record.bridge_state and self.tracker.store.is_split_brain():
-            self.probe_dialog(key)  # requested by `SplitBrainCallLimitCheck`
+            self.probe_dialog(dialog_key)  # requested by `SplitBrainCallProber`
 
     def _has_bridged_call_ended(self, dialog: Dialog) -> bool:
         """Return True if `dialog` is still live although the call that it is bridged with has
@@ -167,12 +169,12 @@ class InDialogSender:
 
         That happens if a node saw the BYE before it learned of the transfer.
         """
-        store, bridge = self.tracker.store, read_bridge(dialog.encoded_record)
+        store, bridge = self.tracker.store, read_bridge_state(dialog.encoded_record)
         if not store.rules.replicated or store.peer_replication_state() != PEERS_IN_SYNC:
             return False
         if (
             bridge is None
-            or bridge.bridged_endpoint is None
+            or bridge.bridged_call_reference is None
             or read_transfer_state(dialog.encoded_record)
         ):
             return False
@@ -204,7 +206,7 @@ class InDialogSender:
             self._send_byes(dialog.record())
         if flags & layout.FLAG_USES_MEDIA_RELAY and MediaAnchor in self.worker.features:
             self.worker.features[MediaAnchor].release_relay_sessions(dialog)
-        if read_extension_field_value(payload, b"joined"):
+        if read_optional_field_value(payload, b"joined"):
             self.bridged_calls.on_call_ended(
                 dialog, EndReason(get_u16(payload, layout.END_REASON_OFFSET))
             )
@@ -214,7 +216,7 @@ class InDialogSender:
         responsible.
         """
         dialog = self.tracker.get_dialog(key)
-        if dialog is None or not self.tracker.store.is_responsible_for(dialog.encoded_record):
+        if dialog is None or not self.tracker.store.is_owned_by_this_node(dialog.encoded_record):
             return None
         return dialog
 
@@ -226,7 +228,7 @@ class InDialogSender:
             dialog.end(DialogEvent.ENDED_BY_SERVER, reason, STATUS_REQUEST_TERMINATED)
             self._cancel_initial_invites(dialog.key)
             return
-        dialog.edit_record(partial(mark_byes_pending, reason=reason, now=self.worker.wall))
+        dialog.modify_record(partial(mark_byes_pending, reason=reason, now=self.worker.wall))
         event = (
             DialogEvent.LIFETIME_EXPIRED
             if reason == EndReason.LIFETIME_TIMEOUT
@@ -269,9 +271,9 @@ class InDialogSender:
         dialog = self._load_dialog_owned_by_this_node(key) if status != STATUS_UNREACHABLE else None
         if dialog is not None and not dialog.is_live:
             now, intervals = self.worker.wall, self.timer_settings
-            dialog.edit_record(
+            dialog.modify_record(
                 partial(
-                    clear_pending_bye,
+                    mark_bye_as_completed,
                     tag=tag,
                     pending_bye_flag=pending_bye_flag,
                     now=now,
@@ -305,7 +307,7 @@ class InDialogSender:
             record.next_check_at = next_check_time(record, self.worker.wall, self.timer_settings)
             return True
 
-        if not dialog.edit_record(allocate):
+        if not dialog.modify_record(allocate):
             return
         record = dialog.record()
         tag_epoch = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
@@ -332,7 +334,7 @@ class InDialogSender:
         timer = active_session_timers(dialog.record()).get(transferor_is_caller)
         if (
             timer is not None
-            and transfer_state.has_both_parties
+            and transfer_state.has_transferor_and_transferee
             and timer.refresh_or_bye_due_at <= self.worker.wall
         ):
             dialog_pings.append(DialogKeepalivePing(transferor_is_caller, "UPDATE"))
@@ -359,7 +361,7 @@ class InDialogSender:
             # a refresh would undo the transfer
             if record.bridge_state and self.bridged_calls.is_being_transferred(record.key):
                 self._on_refresh_result(
-                    record.key, ping.to_caller, ignore_status, STATUS_REQUEST_PENDING
+                    record.key, ping.to_caller, noop_status_callback, STATUS_REQUEST_PENDING
                 )
                 return
             sdp = leg.sdp if ping.to_caller else record.caller.sdp
@@ -378,8 +380,8 @@ class InDialogSender:
         if timer is not None and headers:
             report = partial(self._on_refresh_result, record.key, ping.to_caller, report)
         result = None
-        if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_by_server(record, leg)):
-            result = self.bridged_calls.refresh_response_handler_for(
+        if method != "OPTIONS" and (ping.to_caller or not is_leg_answered_locally(record, leg)):
+            result = self.bridged_calls.make_session_refresh_callback(
                 CallPartyReference(record.key, b"", leg.tag, ping.to_caller)
             )
         self.send_in_dialog_request(
@@ -402,7 +404,7 @@ class InDialogSender:
             return is_recorded
 
         if dialog is not None and dialog.is_live:
-            dialog.edit_record(schedule_retry)
+            dialog.modify_record(schedule_retry)
         on_status(status)
 
     def _on_ping_result(
@@ -420,7 +422,11 @@ class InDialogSender:
         dialog = (
             self._load_dialog_owned_by_this_node(key) if status in DIALOG_GONE_STATUSES else None
         )
-        if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
+        if (
+            dialog is None
+            or not dialog.is_live
+            or not is_party_still_in_call(dialog.record(), to_caller)
+        ):
             return
         store = self.tracker.store
         if store.sharing_tag_epoch(dialog.encoded_record) != sent_epoch:
@@ -473,7 +479,7 @@ class InDialogSender:
         dialog = self._load_dialog_owned_by_this_node(key)
         if dialog is None or dialog.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
             return
-        if is_departed_party_caller(dialog.record()) is to_caller:
+        if has_caller_left_call(dialog.record()) is to_caller:
             to_caller = not to_caller
         allocated: list[tuple[bytes, int]] = []
 
@@ -482,7 +488,7 @@ class InDialogSender:
             allocated[:] = [(leg.tag, allocate_cseq(leg, to_caller)) for leg in confirmed_legs[:1]]
             return bool(allocated)
 
-        if not dialog.edit_record(allocate):
+        if not dialog.modify_record(allocate):
             return
         record, (tag, cseq) = dialog.record(), allocated[0]
         leg = record.find_callee(tag)
@@ -497,7 +503,7 @@ class InDialogSender:
         if status != STATUS_NO_SUCH_DIALOG:
             return
         dialog = self._load_dialog_owned_by_this_node(key)
-        if to_caller or (dialog is not None and is_departed_party_caller(dialog.record())):
+        if to_caller or (dialog is not None and has_caller_left_call(dialog.record())):
             self._on_ping_result(key, to_caller, EndReason.PING_TIMEOUT, sent_epoch, status)
         else:
             self.recent_481_responses.add((key, b"0"), self.worker.now)
@@ -523,13 +529,13 @@ class InDialogSender:
         The final response is passed to `on_response`, with the changes of topology hiding to its
         tags and CSeq undone. `on_status` is then called with its status code.
         """
-        if not to_caller and is_leg_answered_by_server(record, leg):
+        if not to_caller and is_leg_answered_locally(record, leg):
             self._deliver_to_local_uas(record, leg, method, cseq, on_status, content, on_response)
             return
         party = CallPartyReference(record.key, b"", leg.tag, to_caller)
-        branch_seed = via_branch_seed(party, method, cseq)
+        branch_seed = via_branch_hash_input(party, method, cseq)
         try:
-            routing = current_routing_to_party(self.worker, record, leg, to_caller)
+            routing = current_in_dialog_destination(self.worker, record, leg, to_caller)
         except BadMessage:
             on_status(0)
             return
@@ -541,14 +547,14 @@ class InDialogSender:
             datagram = build_in_dialog_request(
                 record, leg, to_caller, built_method, cseq, routing, via, request_content
             )
-            return mask_tag_and_cseq_in_request(
+            return rewrite_tag_and_cseq_for_recipient(
                 self.worker.branch_and_route_signer, record, leg, to_caller, datagram
             )
 
         request = _InDialogRequest(self.worker, method, branch_seed, build, on_status)
         request.on_response, request.cseq_in_dialog_record = on_response, cseq
         request.is_destination_allowed = partial(
-            may_originate_in_dialog_request, self.worker, record, leg, to_caller, method
+            may_send_generated_in_dialog_request, self.worker, record, leg, to_caller, method
         )
         request.on_challenge = partial(
             self._resend_with_credentials,
@@ -663,7 +669,7 @@ class InDialogSender:
             allocated_cseq[:] = [0 if leg is None else allocate_cseq(leg, to_caller)]
             return allocated_cseq[0] > 0
 
-        if not dialog.edit_record(allocate):
+        if not dialog.modify_record(allocate):
             return False
         record = dialog.record()
         leg = record.find_callee(tag)
@@ -729,31 +735,29 @@ class _InDialogRequest(UacRequest):
         )
 
 
-def via_branch_seed(call_endpoint: CallPartyReference, method: str, cseq: int) -> bytes:
+def via_branch_hash_input(call_party: CallPartyReference, method: str, cseq: int) -> bytes:
     """Return bytes that identify an in-dialog request by its dialog, party, method and CSeq. The
     request's Via branch is derived from them, so a resent request has the same branch.
     """
     return b"%b %b %d %b %d" % (
-        call_endpoint.dialog_key,
-        call_endpoint.callee_tag,
-        call_endpoint.is_caller,
+        call_party.dialog_key,
+        call_party.callee_tag,
+        call_party.is_caller,
         method.encode(),
         cseq,
     )
 
 
-def current_routing_to_party(
+def current_in_dialog_destination(
     worker: WorkerContext, record: DialogRecord, leg: Leg, to_caller: bool
-) -> DialogRouting:
+) -> InDialogDestination:
     """Return the Request-URI, Route and next hop for an in-dialog request to one party, using its
     current connection. Raise BadMessage if its remote target is unknown.
     """
     party = record.caller if to_caller else leg
     aor = record.from_uri if to_caller else record.to_uri
-    party.real_address = party_address_after_reconnect(
-        worker, aor, party.contact, party.real_address
-    )
-    return routing_to_party(party)
+    party.nat_address = party_address_after_reconnect(worker, aor, party.contact, party.nat_address)
+    return in_dialog_destination_of(party)
 
 
 def find_initial_invites(worker: WorkerContext, key: bytes) -> list[ServerRequest]:
@@ -789,7 +793,7 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
         if not leg.is_confirmed:
             continue
         for bit, to_caller in _PENDING_BYE_FLAGS:
-            if leg.flags & bit or not is_party_present(record, to_caller):
+            if leg.flags & bit or not is_party_still_in_call(record, to_caller):
                 continue
             if allocate_cseq(leg, to_caller):
                 leg.flags |= bit
@@ -802,7 +806,7 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
     return is_marked
 
 
-def clear_pending_bye(
+def mark_bye_as_completed(
     record: DialogRecord,
     tag: bytes,
     pending_bye_flag: int,

@@ -16,11 +16,11 @@ from proxy.core.async_operations import TIMED_OUT, AsyncOperation
 from proxy.core.client_request import STATUS_TIMEOUT, RequestBuilder, UacRequest
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import filter_reachable_targets
-from proxy.core.targets import is_secure_target
+from proxy.core.targets import is_reached_over_tls
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN, MAX_FORWARDS
 from proxy.errors import BadMessage
 from proxy.features.policy_tools.services import PolicyServices
-from proxy.features.toll_fraud.destinations import may_originate_request_to_binding
+from proxy.features.toll_fraud.destinations import may_send_generated_request_to_contact
 from proxy.limits.bounds import MAX_POLICY_GENERATED_REQUEST_BYTES
 from proxy.limits.counters import REQUESTS_ORIGINATED_BY_POLICY
 from proxy.registrar.lookup import Target, is_sips, target_for
@@ -44,7 +44,7 @@ _CONTENT_TYPE_HEADER: Final = re.compile(
 )
 
 
-class PolicyRequestSpec(NamedTuple):
+class OutgoingRequestParameters(NamedTuple):
     """The description of a request that the policy wants to send."""
 
     method: str
@@ -56,14 +56,14 @@ class PolicyRequestSpec(NamedTuple):
     next_hop: bytes = b""
 
 
-class SendResult(NamedTuple):
+class OutgoingRequestResult(NamedTuple):
     """The best final status of a sent request; `response` is None if none was received."""
 
     status: int
     response: Message | None = None
 
 
-def validate_request_spec(spec: PolicyRequestSpec) -> PolicyRequestSpec:
+def validate_request_spec(spec: OutgoingRequestParameters) -> OutgoingRequestParameters:
     """Check the method, headers and URIs of a request that a policy wants to send, and return
     `spec`.
 
@@ -93,7 +93,7 @@ class PolicyRequestSender(AsyncOperation):
     """
 
     def __init__(
-        self, worker: WorkerContext, request_spec: PolicyRequestSpec, cause: bytes
+        self, worker: WorkerContext, request_spec: OutgoingRequestParameters, cause: bytes
     ) -> None:
         super().__init__()
         self.worker = worker
@@ -106,7 +106,7 @@ class PolicyRequestSender(AsyncOperation):
             number += 1
             self.call_id = self._derive_unique_token(b"call %d %b" % (number, cause))
         self.pending_branches = 0
-        self.best_result = SendResult(_STATUS_TEMPORARILY_UNAVAILABLE)
+        self.best_result = OutgoingRequestResult(_STATUS_TEMPORARILY_UNAVAILABLE)
 
     @property
     def is_from_peer_node(self) -> bool:
@@ -144,7 +144,7 @@ class PolicyRequestSender(AsyncOperation):
                 self.worker, self.request_spec.method, branch_seed, build, self
             )
             branch.is_destination_allowed = partial(
-                may_originate_request_to_binding, self.worker, target, branch.method
+                may_send_generated_request_to_contact, self.worker, target, branch.method
             )
             branch.send_to(target.next_hop or _next_hop_of(target), target.socket)
 
@@ -160,7 +160,7 @@ class PolicyRequestSender(AsyncOperation):
             return [target_for(self.request_spec.uri)]
         phones = worker.registrar.lookup_targets(uri, self.request_spec.method, worker.wall)
         if is_sips(self.request_spec.uri):
-            phones = [phone for phone in phones if is_secure_target(phone)]
+            phones = [phone for phone in phones if is_reached_over_tls(phone)]
         for feature in worker.features.hooks_for_select_contacts:
             phones = feature.select_contacts(self, self.request_spec.uri, phones)
         return filter_reachable_targets(worker, phones)
@@ -189,7 +189,7 @@ class PolicyRequestSender(AsyncOperation):
         ]
         return b"".join(lines)
 
-    def on_branch_result(self, result: SendResult) -> None:
+    def on_branch_result(self, result: OutgoingRequestResult) -> None:
         """Handle the final result of one branch of the request.
 
         The first 2xx completes the request. Otherwise the most informative failure is kept: any
@@ -203,11 +203,11 @@ class PolicyRequestSender(AsyncOperation):
         if result.status < 300 or self.pending_branches == 0:
             self.finish(self.best_result)
 
-    def outcome(self) -> SendResult:
-        """Return the `SendResult` that the policy gets when it awaits this request. Its status is
-        408 if the request timed out.
+    def outcome(self) -> OutgoingRequestResult:
+        """Return the `OutgoingRequestResult` that the policy gets when it awaits this request. Its
+        status is 408 if the request timed out.
         """
-        return SendResult(STATUS_TIMEOUT) if self.result is TIMED_OUT else self.result
+        return OutgoingRequestResult(STATUS_TIMEOUT) if self.result is TIMED_OUT else self.result
 
 
 _TEXT_PLAIN_HEADER: Final = b"Content-Type: text/plain\r\n"
@@ -238,10 +238,10 @@ class _PolicyRequestBranch(UacRequest):
 
     def _report_result(self, status: int) -> None:
         """Report this branch's final status and response to its `PolicyRequestSender`."""
-        self.sender.on_branch_result(SendResult(status, self.response))
+        self.sender.on_branch_result(OutgoingRequestResult(status, self.response))
 
 
-def _result_rank(result: SendResult) -> int:
+def _result_rank(result: OutgoingRequestResult) -> int:
     """Return the precedence of a branch's result; the highest is reported to the policy.
 
     A timeout ranks 0, a 480 ranks 1, any other failure 2, and a 2xx 3.

@@ -43,7 +43,7 @@ class Faults:
         self._network.routes = [node]
         if not self._is_anycast:
             for simulated_node in self._network.nodes:
-                simulated_node.set_address(simulated_node is node)
+                simulated_node.set_destination_address(simulated_node is node)
 
     def _fail_over(self) -> None:
         self.active, self.standby = self.standby, self.active
@@ -176,7 +176,7 @@ class Faults:
         yield 0.1
         self.standby.is_connected = False
         yield 0.8
-        self.standby.set_address(True)
+        self.standby.set_destination_address(True)
         yield self._uniform(1, 45)
         yield from self._heal()
 
@@ -186,7 +186,7 @@ class Faults:
         self.active, self.standby = self.standby, self.active
         self.standby.is_connected = False
         yield self._uniform(0.5, 1.5)
-        self.active.set_address(True)
+        self.active.set_destination_address(True)
         self._network.routes = [self.active]
         yield self._uniform(1, 40)
         yield from self._heal()
@@ -195,7 +195,7 @@ class Faults:
         """Split brain: both nodes have the virtual IP, and the router alternates between them."""
         started_at = self._cut_link()
         yield 0.8
-        self.standby.set_address(True)
+        self.standby.set_destination_address(True)
         for step in range(1, self._network.random.randint(2, 5)):
             self._network.routes = [(self.active, self.standby)[step % 2]]
             self._network.trace(f"* traffic goes to node {self._network.routes[0].number}")

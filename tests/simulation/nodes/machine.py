@@ -18,14 +18,14 @@ from unittest import mock
 
 from loadtests.reliability.ledger.scheduler import Scheduler
 from proxy.shm import attach
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from workers.clusterer import process as clusterer
 from workers.clusterer import tag_watch
 from workers.tables import dialogs as dialog_files
 from workers.tables import persistent, shared_files
-from workers.tables.file_specs import declare_transient_file
+from workers.tables.file_specs import make_non_persistent_file_spec
 from workers.timekeeper import process as timekeeper
 from workers.udp import process as udp
 
@@ -131,10 +131,12 @@ class Machine:
 def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
     """Return replacements that make the files of fixed size small, and so quick to create."""
     small = [
-        declare_transient_file("change_ring", "changes.ring", TableChangeRing, 4_096),
-        declare_transient_file("storage_query_inbox", "questions.ring", Inbox, 1 << 18),
-        declare_transient_file("tracer_inbox", "traced.ring", Inbox, 1 << 18),
-        declare_transient_file("gateways", "gateways.table", GatewayTable, 16),
+        make_non_persistent_file_spec("change_ring", "changes.ring", ChangeLogRingBuffer, 4_096),
+        make_non_persistent_file_spec(
+            "storage_query_inbox", "questions.ring", InterProcessQueue, 1 << 18
+        ),
+        make_non_persistent_file_spec("tracer_inbox", "traced.ring", InterProcessQueue, 1 << 18),
+        make_non_persistent_file_spec("gateways", "gateways.table", GatewayTable, 16),
     ]
     files = {
         spec.shared_tables_field_name: spec for spec in (*shared_files.SHARED_FILE_SPECS, *small)

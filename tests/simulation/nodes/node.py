@@ -31,8 +31,8 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW, SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings
-from workers.runtime.mailbox import Mailbox
-from workers.runtime.revision import SharedConfigReloadState
+from workers.runtime.mailbox import IpcMailbox
+from workers.runtime.revision import ConfigReloadCoordinator
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
@@ -85,10 +85,10 @@ def _load_settings(
 
 
 @cache
-def _shared_resources() -> tuple[SharedLogLevels, SharedConfigReloadState, list[int]]:
+def _shared_resources() -> tuple[SharedLogLevels, ConfigReloadCoordinator, list[int]]:
     """Return the objects that all simulations use. The descriptors are never waited for."""
     fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(7)]
-    return SharedLogLevels("notice"), SharedConfigReloadState(), fds
+    return SharedLogLevels("notice"), ConfigReloadCoordinator(), fds
 
 
 class _Started(BaseException):
@@ -119,7 +119,9 @@ class SimulatedNode:
         self.address_watcher = SimpleNamespace(
             fd=_shared_resources()[2][4],
             read_pending_messages=lambda: None,
-            table=SimpleNamespace(has_all_addresses=True, has_address=lambda _: self.has_address),
+            table=SimpleNamespace(
+                is_initial_netlink_dump_complete=True, has_address=lambda _: self.has_address
+            ),
         )
         self._next_pid = count(number * 100_000)
         self._processes: dict[str, Any] = {}
@@ -136,7 +138,7 @@ class SimulatedNode:
         self._machine.node, self._machine.pid = self, next(self._next_pid)
         self.tables = open_shared_tables(self.config, self._create_log("supervisor"))
         self.tables.storage_status.write(STORAGE_STATUS)
-        self._mailbox = Mailbox.open(1 << 18)
+        self._mailbox = IpcMailbox.open(1 << 18)
         self._sockets = _shared_resources()[2][5 : 5 + len(self.workers)]
         self.queues = {fd: deque() for fd in self._sockets}
         for role in (*self.workers, TIMEKEEPER, CLUSTERER):
@@ -149,7 +151,7 @@ class SimulatedNode:
         for role in list(self.pids):
             self.kill_process(role)
         tables, self.tables, self.queues = self.tables, None, {}
-        tables.close(clean=is_clean)
+        tables.close(is_clean_shutdown=is_clean)
         files = [getattr(tables, field.name) for field in fields(tables)]
         for table in (
             *files,
@@ -194,7 +196,7 @@ class SimulatedNode:
         for name, data in snapshot.items():
             (self.config.node.runtime_dir / name).write_bytes(data)
 
-    def set_address(self, has_address: bool) -> None:
+    def set_destination_address(self, has_address: bool) -> None:
         """Add or remove the virtual IP."""
         self.has_address = has_address
         self._clusterer_events.add(self.address_watcher.fd)
@@ -231,7 +233,7 @@ class SimulatedNode:
             self._machine.close_files(pid)
             self.tables.process_table.release_row(ROWS[role])
             if role in self.workers:
-                self.tables.worker_table.reset_phase(WORKERS.index(role))
+                self.tables.worker_table.reset_lifecycle_phase(WORKERS.index(role))
 
     def _create_log(self, role: str) -> Log:
         def write(line: bytes) -> bool:
@@ -286,9 +288,14 @@ class SimulatedNode:
         def on_sleep() -> float:
             raise _Started
 
-        assert context.tables.worker_table.get_command(context.index) is WorkerCommand.SERVE
+        assert (
+            context.tables.worker_table.get_supervisor_command(context.index) is WorkerCommand.SERVE
+        )
         worker: Any = UdpWorker(context)
-        worker.lifecycle.wait_for_supervisor, worker.max_sleep_s = on_wait, on_sleep
+        worker.lifecycle.wait_for_supervisor, worker.max_idle_between_heartbeats_s = (
+            on_wait,
+            on_sleep,
+        )
         with suppress(_Started):
             worker.serve()
         worker.poller.close()
@@ -304,7 +311,7 @@ class SimulatedNode:
                 rows = [[user, DOMAIN.encode(), b"", ha1.encode(), b"", b"", None]]
             elif query.kind == queries.QueryKind.READ_STORED_HA1_ALGORITHMS:
                 rows = [[b"0", b"0"]]  # only MD5
-            part = queries.encode_result_part(
+            part = queries.encode_query_result_chunk(
                 queries.QueryResultPart(query.query_id, 0, False, rows)
             )
             send_internal_message(
@@ -326,7 +333,7 @@ class SimulatedNode:
         if role == CLUSTERER:
             events, self._clusterer_events = self._clusterer_events, set()
             process.run_iteration(events)
-            sleep_s = process.arm_wakeups_and_get_poll_timeout_ms() / 1_000
+            sleep_s = process.prepare_poll_timeout_ms() / 1_000
             sleep_s = sleep_s if sleep_s < 0.005 else max(sleep_s, CLUSTERER_TIMER_S)
         elif role == TIMEKEEPER:
             process[1](self._machine.monotonic(), self._machine.time_ns() // 1_000_000)

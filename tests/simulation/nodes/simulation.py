@@ -82,7 +82,7 @@ class Simulation:
             for name in self.scenario.faults or ("",):
                 self._run_fault(name)
             self._wait_until_idle()
-            if self._audit_calls().lacks_cdrs:
+            if self._audit_calls().is_any_cdr_missing:
                 self._wait(LATE_CDR_S)
             self._trace_cdrs()
             result = self._audit_calls()

@@ -89,7 +89,7 @@ def assert_resumed_after_crash(harness, phone) -> list[str]:
     pending_invite = phone.last("INVITE")
     harness.new_methods(phone)
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
         transferred_call_key(harness)
     )
     harness.deliver(harness.world.collect_sent_messages())

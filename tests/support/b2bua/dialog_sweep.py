@@ -13,4 +13,4 @@ class NotifyingSweep(DialogSweep):
         self.bridged_calls = bridged_calls
 
     def on_ongoing_dialog_timer(self, dialog) -> None:
-        self.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+        self.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)

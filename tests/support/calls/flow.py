@@ -66,7 +66,7 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
-from proxy.dialog.record import dialog_counter_increment
+from proxy.dialog.record import packed_early_and_active_count
 from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import DialogSweep
@@ -123,12 +123,12 @@ class CollectingSweep(DialogSweep):
     def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         self.due_keys.append(dialog.key)
 
-    def on_ended_dialog_timer(self, dialog: Dialog) -> None:
+    def clean_up_ended_dialog(self, dialog: Dialog) -> None:
         store = self.dialog_tracker.store
         if is_dialog_removable(
             dialog.encoded_record, store.wall, store.rules.ended_dialog_retention_s
         ):
-            super().on_ended_dialog_timer(dialog)
+            super().clean_up_ended_dialog(dialog)
         else:
             self.due_keys.append(dialog.key)
 
@@ -371,10 +371,10 @@ class Flow:
         """Fail over to another node, whose dialog table is the snapshot taken by `replicate`."""
         table = self.world.dialog_table
         for key, _ in table.scan(0, 1000)[0]:
-            _, commit_stamp = table.read_with_commit_stamp(key)
-            assert table.commit(key, commit_stamp, None, 0, 0)
+            _, cas_token = table.read_with_cas_token(key)
+            assert table.commit(key, cas_token, None, 0, 0)
         for key, payload in self.replicated_dialogs:
-            units = dialog_counter_increment(payload[STATE_OFFSET])
+            units = packed_early_and_active_count(payload[STATE_OFFSET])
             assert table.commit(
                 key, 0, payload, get_u32(payload, NEXT_TIMER_CHECK_AT_S_OFFSET), units
             )
@@ -442,7 +442,7 @@ class Flow:
         assert self.cluster_state is not None
         self.cluster_state.set_sharing_tag_state(
             name.encode(),
-            self.cluster_state.sharing_tag_state_version(name.encode()) + 1,
+            self.cluster_state.version_of_sharing_tag(name.encode()) + 1,
             state == "active",
         )
         return []
@@ -454,7 +454,7 @@ class Flow:
         due = sweep.process_due_dialogs()
         sender = InDialogSender(self.world.worker, self.world.worker.dialog_tracker)
         for key in sweep.due_keys:
-            sender.run_pending_dialog_actions(key)
+            sender.send_due_requests_for_dialog(key)
         removed = sweep.remove_stale_profile_members()
         return [
             f"due {due}, members removed {removed}",
@@ -469,7 +469,7 @@ class Flow:
             if key.startswith(call_id.encode() + b"\0"):
                 dialog = tracker.get_dialog(key)
                 assert dialog is not None
-                dialog.edit_record(partial(mark_for_termination, now=tracker.store.wall))
+                dialog.modify_record(partial(mark_for_termination, now=tracker.store.wall))
         return []
 
     # -- messages from phones -----------------------------------------------------------------
@@ -532,7 +532,7 @@ def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
     items = []
     for spec in fields(part):
         value = getattr(part, spec.name)
-        if spec.name == "unknown_extension_fields":  # these are binary, and have their own tests
+        if spec.name == "unknown_optional_fields":  # these are binary, and have their own tests
             value = [field for field in value if field[0] not in (b"branches", b"response")]
         if not value or spec.name in OMITTED_FIELDS:
             continue

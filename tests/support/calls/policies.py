@@ -3,7 +3,7 @@
 from functools import partial
 
 from proxy.api.request import Policy, Request
-from proxy.core.relay_outcome import RelayOutcome
+from proxy.core.relay_future import RelayFuture
 from proxy.registrar.lookup import target_for
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
@@ -239,8 +239,8 @@ async def await_unknown_object(request: Request) -> None:
 
 
 async def await_unfinished_outcome(request: Request) -> None:
-    """Await a `RelayOutcome` that is never completed."""
-    await RelayOutcome()
+    """Await a `RelayFuture` that is never completed."""
+    await RelayFuture()
 
 
 async def short_timeouts(request: Request) -> None:

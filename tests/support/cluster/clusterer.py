@@ -55,9 +55,9 @@ class Clusterer:
             pop_rejected_client_addresses=lambda: self.rejected_addresses,
             pop_peers_that_rejected_our_auth=list,
         )
-        state = saved_state.load_saved_state(context, WALL)
+        state = saved_state.load_clusterer_state_file(context, WALL)
         self.topology = ClusterTopology(context, self.bus, state, lambda: None)
-        self.provisioning_relay = message_relays.ProvisioningSyncForwarder(self.topology)
+        self.provisioning_relay = message_relays.DatabaseSyncRelay(self.topology)
         self.history_event_relay = message_relays.HistoryEventForwarder(self.topology)
         self.activated: list[tuple[Any, str]] = []
         self.commands = ClusterCommandExecutor(

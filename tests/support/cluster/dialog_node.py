@@ -16,7 +16,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters as counter_ids
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import merge_peer_record
 from workers.clusterer.dialog_adapter import DialogReplicationAdapter
@@ -34,8 +34,8 @@ class Node:
         self.table = DialogTable.create(
             str(directory / f"dialogs-{number}.table"), 64, seed=number * 7_919
         )
-        self.table.begin_dialog_id_epoch(WALL_MS // 1000)
-        self.members = ProfileTable.create(None, 64, 256, seed=number)
+        self.table.reseed_dialog_id_generator(WALL_MS // 1000)
+        self.members = DialogProfileTable.create(None, 64, 256, hash_seed=number)
         self.process_table = ProcessTable.create(None, 2, counter_ids.COUNTER_COUNT)
         profiles = DialogProfiles(self.members, ("caller",), ("all",))
         rules = DialogTrackingSettings(node_id=number, replicated=True)
@@ -51,15 +51,17 @@ class Node:
         self.store.set_time(self.store.wall_ms + ms)
 
     def body(self, key: bytes = KEY) -> bytes | None:
-        payload, _ = self.table.read_with_commit_stamp(key)
-        return None if payload is None else self.adapter.body_to_replicate(key, payload)
+        payload, _ = self.table.read_with_cas_token(key)
+        return None if payload is None else self.adapter.encode_record_for_peers(key, payload)
 
     def merge(self, key: bytes, body: bytes, tombstone_cutoff: int = 0) -> bool:
         """Merge `body` like `ReplicatedTableStore.merge_peer_record`; return True on a change."""
         cutoffs = RecordExpiryCutoffs(self.number, self.store.wall, 5, tombstone_cutoff)
-        payload, commit_stamp = self.table.read_with_commit_stamp(key)
+        payload, cas_token = self.table.read_with_cas_token(key)
         merged = merge_peer_record(self.adapter.codec, payload, body, cutoffs)
-        return merged is not None and self.adapter.commit(key, commit_stamp, payload, merged)
+        return merged is not None and self.adapter.write_merged_record(
+            key, cas_token, payload, merged
+        )
 
     def replicate_from(self, other: Node, key: bytes = KEY) -> bool:
         body = other.body(key)

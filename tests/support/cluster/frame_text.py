@@ -5,9 +5,9 @@ from __future__ import annotations
 from proxy.cluster.frames import ClusterFrame, decode_records
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
+    CallAndRateCountsMessage,
     FrameKind,
     HelloMessage,
-    ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     WelcomeMessage,
@@ -47,7 +47,7 @@ def describe_frame(frame: ClusterFrame) -> str:
         case FrameKind.SNAPSHOT_ACK:
             return name + " gap" * SnapshotAck.decode(frame.body).has_missing_frames
         case FrameKind.COUNTS:
-            counts = ProfileAndRateCountsReport.decode(frame.body).profile_and_rate_counts
+            counts = CallAndRateCountsMessage.decode(frame.body).profile_and_rate_counts
             return f"{name} {' '.join(str(count) for _, _, count in counts)}"
         case FrameKind.QUOTA_REPORT:
             report = QuotaReportMessage.decode(frame.body)

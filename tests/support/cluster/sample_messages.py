@@ -6,9 +6,9 @@ from typing import Any
 
 from proxy.cluster.digests import CHECKSUM_BUCKET_COUNT
 from proxy.cluster.messages import (
+    CallAndRateCountsMessage,
     ClusterHeartbeat,
     HelloMessage,
-    ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     SnapshotEnd,
@@ -34,7 +34,7 @@ MESSAGES: list[Any] = [
     SnapshotEnd(1, 2, 2**64 - 1),
     SnapshotAck(1, True),
     HEARTBEAT,
-    ProfileAndRateCountsReport(((1, b"trunk", 3), (2, b"", 2**40))),
+    CallAndRateCountsMessage(((1, b"trunk", 3), (2, b"", 2**40))),
     QuotaReportMessage(
         1, 2**60, 3, 2, (GatewayQuotaReport(b"north", 4, 30, NodeChannelUsage(15, 14, 2), 1),)
     ),

@@ -55,7 +55,7 @@ class MemoryStore:
     def exclude_tables(self, tables: set[int]) -> None:
         self.excluded_tables = tables
 
-    def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
+    def encode_unread_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         if self.overrun:
             self.overrun = False
             self.changes.clear()
@@ -64,7 +64,7 @@ class MemoryStore:
         del self.changes[:limit]
         for change in batch:
             if change[0] not in self.excluded_tables:
-                encoder.select_record_to_encode(*change)
+                encoder.set_current_record(*change)
                 encoder.add_record_if_changed(self.records.get(change))
         return len(batch)
 

@@ -19,7 +19,7 @@ class SimulatedQuotas:
         self.rejected: Counter[bytes] = Counter()
         self.orphaned_calls: Counter[bytes] = Counter()  # calls left behind by nodes that are gone
 
-    def gateway_usage(self, lost_nodes: frozenset[int]) -> dict[bytes, GatewayUsage]:
+    def active_calls_by_gateway(self, lost_nodes: frozenset[int]) -> dict[bytes, GatewayUsage]:
         rejected, self.rejected = self.rejected, Counter()
         return {
             name: GatewayUsage(

@@ -13,7 +13,7 @@ class FakeAddressWatcher:
 
     def __init__(self) -> None:
         self.local_addresses: set[Any] = set()
-        self.has_all_addresses = True
+        self.is_initial_netlink_dump_complete = True
         self.fd = 99
         self.table = self
 

@@ -8,9 +8,9 @@ from typing import Any, ClassVar
 
 from proxy.features.blf.notify import NotifySender
 from proxy.features.uac.dialog_requests import InDialogSender
-from proxy.registrar.expire import standalone_expiry_cutoffs
-from proxy.shm.change_reader import ChangeReader
-from proxy.shm.changes import TableChangeRing
+from proxy.registrar.expire import expiry_cutoffs_without_cluster
+from proxy.shm.change_reader import TableChangeLogReader
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID, SUBSCRIPTIONS_TABLE_ID
 from proxy.sip.header_ids import CONTACT, EVENT, SUBSCRIPTION_STATE
 from proxy.sip.headers import parse_contacts
@@ -90,11 +90,11 @@ class Harness:
         }
         for phone in self.phones.values():
             self.send(phone, phone.register())
-        ring = TableChangeRing.create(None, 4_096)
+        ring = ChangeLogRingBuffer.create(None, 4_096)
         self.world.dialog_table.enable_change_log(ring, DIALOGS_TABLE_ID)
         self.world.subscription_table.enable_change_log(ring, SUBSCRIPTIONS_TABLE_ID)
         self.world.location.enable_change_log(ring, LOCATION_TABLE_ID)
-        self.reader = ChangeReader(ring)
+        self.reader = TableChangeLogReader(ring)
         self.start_notifier()
 
     def start_notifier(self) -> None:
@@ -103,7 +103,7 @@ class Harness:
         assert worker.dialog_tracker is not None
         domains = worker.registrar.rules.domains
         calls = UserCallIndex(self.world.dialog_table, self.world.location, domains)
-        cutoffs = lambda wall: standalone_expiry_cutoffs(1, wall)  # noqa: E731
+        cutoffs = lambda wall: expiry_cutoffs_without_cluster(1, wall)  # noqa: E731
         self.is_active, self.is_worker_running = True, True
         self.notify_sender = NotifySender(worker, worker.dialog_tracker.subscriptions)
         callbacks = (lambda _: self.is_active, self.send_notify, self.probe_dialog, cutoffs)
@@ -113,7 +113,7 @@ class Harness:
         for key, payload in self.world.dialog_table.scan(0, 1_000)[0]:
             self.notifier.on_call_change(calls.update_call(key, payload), self.world.now)
         for key, _ in self.world.subscription_table.scan(0, 1_000)[0]:
-            self.notifier.on_watched_user_found_by_scan(
+            self.notifier.schedule_update_for_watched_user(
                 watched_aor(key), self.world.now, worker.wall
             )
 
@@ -151,7 +151,7 @@ class Harness:
         for _ in range(max(1, round(seconds / step))):
             self.deliver(self.world.wait(min(step, seconds)))
             now = self.world.now
-            for change in self.reader.read_changes(1_000, round(now * 1_000)):
+            for change in self.reader.encode_unread_changes(1_000, round(now * 1_000)):
                 if change.table == DIALOGS_TABLE_ID:
                     payload = self.world.dialog_table.read(change.key)
                     self.notifier.on_call_change(

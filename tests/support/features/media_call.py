@@ -90,7 +90,7 @@ class Call:
         sweep = CollectingSweep(tracker)
         sweep.process_due_dialogs()
         for key in sweep.due_keys:
-            InDialogSender(self.proxy.world.worker, tracker).run_pending_dialog_actions(key)
+            InDialogSender(self.proxy.world.worker, tracker).send_due_requests_for_dialog(key)
 
     def hang_up_and_get_cdr(self) -> dict:
         """Hang up from the caller and return the CDR."""

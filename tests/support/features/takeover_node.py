@@ -8,7 +8,7 @@ from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.features.auth.authentication import Authentication
-from proxy.features.dialog_tracking.takeover import CallTakeover
+from proxy.features.dialog_tracking.takeover import CallSetupFailover
 from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
 from proxy.features.gateways.failover import Gateways
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -66,7 +66,7 @@ class Node(PolicyKit):
         for kind in (Gateways, Authentication):
             self.world.worker.features[kind] = old[kind]
         core = self.world.core
-        self.takeover = CallTakeover(core, pid)
+        self.takeover = CallSetupFailover(core, pid)
         self.takeover.dialog_store.rules = DialogTrackingSettings(
             default_sharing_tag=b"vip", replicated=True
         )
@@ -85,7 +85,7 @@ class Node(PolicyKit):
         """Move the virtual IP once per state before the worker notices; return what it sends."""
         for active in states:
             self.cluster.set_sharing_tag_state(
-                b"vip", self.cluster.sharing_tag_state_version(b"vip") + 1, active
+                b"vip", self.cluster.version_of_sharing_tag(b"vip") + 1, active
             )
         self.watcher.poll()
         return self.advance(0)

@@ -265,7 +265,7 @@ class Site:
         """Advance the time and run the dialog actions that are due, as the timekeeper would."""
         self._queue += self.kit.world.wait(seconds)
         for key, _ in self._records():
-            self.kit.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(key)
+            self.kit.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(key)
         self.until(lambda: True)
 
     def cdrs(self) -> list[CallDetailRecord]:

@@ -8,7 +8,7 @@ import socket
 import struct
 from contextlib import suppress
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.phones.phone import SAMPLE_AUDIO_SDP, EstablishedCallMessages, Phone
 from loadtests.phones.wire import ReceivedSipMessage
@@ -22,7 +22,7 @@ class RtpEndpoint:
         self.sock = socket.socket(
             socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM
         )
-        self.sock.bind((host, free_port()))
+        self.sock.bind((host, find_free_port()))
         self.sock.settimeout(0.05)
         self.sent = 0
         self.to = ("", 0)

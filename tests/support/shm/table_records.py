@@ -8,12 +8,12 @@ from proxy.shm.location_table import LocationTable
 
 
 def put(table: LocationTable, key: bytes, payload: bytes | None, units: int = 1) -> None:
-    assert table.commit(key, table.read_with_commit_stamp(key)[1], payload, 100, units)
+    assert table.commit(key, table.read_with_cas_token(key)[1], payload, 100, units)
 
 
 def slot_of(table: LocationTable, key: bytes) -> int:
     return (
-        table.read_with_commit_stamp(key)[1] & 0xFFFF_FFFF
+        table.read_with_cas_token(key)[1] & 0xFFFF_FFFF
     ) << layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET
 
 

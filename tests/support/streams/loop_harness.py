@@ -12,13 +12,13 @@ from typing import Any
 from proxy.constants import FIRST_STREAM_LISTENER_ID, LISTENER_ID_FOR_IPC_MESSAGES, TCP
 from proxy.limits import measures
 from proxy.shm.flows import FlowTable
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.shards import ShardTable
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.sip.address import Address, address_from_sockaddr
 from proxy.streams.admission import ConnectionAdmission, ConnectionLimits
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.certificates import TlsContexts
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
@@ -72,7 +72,7 @@ class Workers:
     """Fake workers that record the messages and unsent notices in the last inbox."""
 
     def __init__(self, count: int = 1) -> None:
-        self.inboxes = [Inbox.create() for _ in range(count)]
+        self.inboxes = [InterProcessQueue.create() for _ in range(count)]
         self.inbox = self.inboxes[-1]
         self.received: list[tuple[Address, bytes]] = []
         self.arrivals: list[tuple[int, int]] = []  # listener and arrival time of each message
@@ -81,7 +81,7 @@ class Workers:
         tables = SimpleNamespace(
             worker_table=None,
             inboxes=self.inboxes,
-            worker_by_call_id_shard=ShardTable.create(None, count),
+            worker_by_call_id_shard=CallIdToWorkerMap.create(None, count),
             process_table=ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS),
         )
         eventfds = [-1] * (count - 1) + [self.eventfd]
@@ -123,7 +123,7 @@ class Harness:
         self.counters = FakeCounters()
         self.flows = FlowTable.create(0, 7)
         self.flows.reset()
-        self.mailbox = Mailbox.open(1 << 20)
+        self.mailbox = IpcMailbox.open(1 << 20)
         sock = open_listening_socket(transport, Endpoint(host, 0))
         self.port = sock.getsockname()[1]
         listener = StreamListener(

@@ -14,7 +14,7 @@ import pytest
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings
-from workers.runtime.revision import SharedConfigReloadState
+from workers.runtime.revision import ConfigReloadCoordinator
 from workers.settings.sections import Config
 from workers.tables.shared_files import open_shared_tables
 
@@ -58,7 +58,7 @@ def log(lines: Lines) -> Iterator[Log]:
 
 @pytest.fixture
 def context(config: Config, log: Log) -> Iterator[ChildProcessContext]:
-    log_levels, reload_state = SharedLogLevels(), SharedConfigReloadState()
+    log_levels, reload_state = SharedLogLevels(), ConfigReloadCoordinator()
     wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK)
     tables = open_shared_tables(config, log)
     tables.process_table.claim_row(0, os.getpid(), "supervisor", 1_000)
@@ -88,7 +88,7 @@ def context(config: Config, log: Log) -> Iterator[ChildProcessContext]:
         stream_tables=None,
         clusterer_mailbox=None,
     )
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
     for fd in (log_levels.fd, reload_state.fd, wakeup_fd):
         os.close(fd)
 

@@ -10,7 +10,7 @@ import dns.rcode
 import dns.rdatatype
 import dns.rrset
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 
 
 class DnsServer:
@@ -22,7 +22,7 @@ class DnsServer:
 
     def __init__(self) -> None:
         self.socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self.socket.bind(("127.0.0.1", free_port()))
+        self.socket.bind(("127.0.0.1", find_free_port()))
         self.address = f"127.0.0.1:{self.socket.getsockname()[1]}"
         self.zone: dict[tuple[str, str], list[str]] = {}
         self.ignored_names: set[str] = set()

@@ -43,11 +43,11 @@ def address(
 def table_after_dump(*messages: bytes) -> LocalAddressTable:
     """Return an address table after a complete dump that contains `messages`."""
     table = LocalAddressTable()
-    assert not table.has_all_addresses
+    assert not table.is_initial_netlink_dump_complete
     table.start_netlink_dump()
-    assert not table.has_all_addresses
+    assert not table.is_initial_netlink_dump_complete
     assert table.feed_netlink_datagram(b"".join(messages) + message(module.NLMSG_DONE, bytes(4), 1))
-    table.build_dump_request()
+    table.build_netlink_dump_request()
     assert not table.feed_netlink_datagram(message(module.NLMSG_DONE, bytes(4), 1))
-    assert table.has_all_addresses
+    assert table.is_initial_netlink_dump_complete
     return table

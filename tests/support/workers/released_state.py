@@ -10,8 +10,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from loadtests.machine.ports import free_port
-from workers.runtime.revision import SharedConfigReloadState
+from loadtests.machine.ports import find_free_port
+from workers.runtime.revision import ConfigReloadCoordinator
 from workers.settings.file import load_config
 from workers.supervisor.upgrade_state import UpgradeState
 
@@ -30,7 +30,7 @@ class ReleasedServer:
                 assert content is not None
                 (directory / member.name).write_bytes(content.read())
         self.directory = directory
-        self.port = free_port()
+        self.port = find_free_port()
         for name in ("sipherd.toml", "state.json"):
             text = (directory / name).read_text().replace(PROGRAM_DIRECTORY, str(directory))
             (directory / name).write_text(text.replace(f":{PORT}", f":{self.port}"))
@@ -51,7 +51,7 @@ class ReleasedServer:
             "events": events,
             "pipes": {name: os.pipe2(os.O_NONBLOCK) for name in raw_state["pipes"]},
             "children": children,
-            "before": raw_state["before"] | {"area": SharedConfigReloadState().fd},
+            "before": raw_state["before"] | {"area": ConfigReloadCoordinator().fd},
         }
 
     def open(self, name: str) -> int:

@@ -9,9 +9,9 @@ from typing import Any
 
 from proxy.shm.shared_byte_string import SharedByteString
 from workers.runtime.child import ConfigReloadApplier
-from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
+from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.settings.sections import Config
-from workers.supervisor.process import ReloadUpgradeScheduler
+from workers.supervisor.process import ReloadAndUpgradeQueue
 from workers.supervisor.slots import NO_DEADLINE, ChildProcessSlot, ProcessExit
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import LiveUpgradeHistory
@@ -25,7 +25,7 @@ class World:
     """The supervisor's reload logic with two fake children and a fake OS."""
 
     def __init__(self) -> None:
-        self.config_reload_state = SharedConfigReloadState()
+        self.config_reload_state = ConfigReloadCoordinator()
         self.config = OLD
         self.policy_bytecode = CODE
         self.systemd_notifier = SystemdNotifier()
@@ -53,7 +53,7 @@ class World:
             tick=lambda now: None,
             apply_target_worker_count=lambda: None,
         )
-        self.scheduler = ReloadUpgradeScheduler(self, self, self.generations, self.slots)  # type: ignore[arg-type]
+        self.scheduler = ReloadAndUpgradeQueue(self, self, self.generations, self.slots)  # type: ignore[arg-type]
         self.now = 0.0
         self.validation_count = 0
         self.validation_output_fd = -1
@@ -118,7 +118,7 @@ class World:
 class Process:
     """Fake child process, as its `ConfigReloadApplier` sees it."""
 
-    def __init__(self, reload_state: SharedConfigReloadState, row: int) -> None:
+    def __init__(self, reload_state: ConfigReloadCoordinator, row: int) -> None:
         self.config = OLD
         self.policy_bytecode = CODE
         self.row = row

@@ -51,9 +51,9 @@ class Harness:
 
     def command(self, command: WorkerCommand, retained_listeners: int = 0) -> bool:
         """Give the worker a command; return False if it then exits."""
-        self.worker_table.set_listeners_kept_while_draining(0, retained_listeners)
+        self.worker_table.set_listeners_of_draining_worker(0, retained_listeners)
         self.worker_table.set_command(0, command)
-        self.worker_table.increment_commands_version()
+        self.worker_table.increment_command_number()
         return self.worker.lifecycle.execute_supervisor_command()
 
     def send(self, request: bytes = b"") -> list[Message]:

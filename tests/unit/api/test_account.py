@@ -8,9 +8,9 @@ import pytest
 
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
-from proxy.dialog.ended_call import call_history_event
+from proxy.dialog.ended_call import build_call_history_entry
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.history import History
+from proxy.shm.history import CallAndRegistrationHistory
 from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import callee_sends
 from workers.testing.fake_worker import Sent
@@ -61,8 +61,8 @@ def test_account_of_anonymous_caller(script):
     record = record_of(kit)
     assert b"alice" not in record.from_uri
     assert build_cdr(record)["account"] == "alice@example.com"
-    history = History.create(None, MIN_FILE_BYTES)
-    history.add(call_history_event(record))
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
+    history.add(build_call_history_entry(record))
     assert [event.user for event in history.search(b"alice", 9)] == [b"alice@example.com"]
 
 
@@ -157,7 +157,7 @@ def test_account_of_caller_using_an_alias():
     (datagram,) = kit.request("INVITE", BOB, caller=number)
     line = credentials(datagram.message, "INVITE", BOB, "alice", "pw")
     kit.request("INVITE", BOB, caller=number, headers=dict([line.split(": ", 1)]))
-    event = call_history_event(record_of(kit))
+    event = build_call_history_entry(record_of(kit))
     assert (event.user, event.account) == (b"4930111@example.com", b"alice@example.com")
     assert type(event).decode(event.encode()) == event
     assert all(event.matches_search(text) for text in (b"alice", b"4930111", b"alice@example.com"))

@@ -177,7 +177,7 @@ class Player:
             self.cluster.on_frame(self.with_current_request_id(data), self.now, WALL + self.now)
             self.counted = max(
                 self.counted,
-                self.cluster.profile_and_rate_limit_counts.cluster_total(
+                self.cluster.profile_and_rate_limit_counts.sum_over_all_nodes(
                     COUNT_KIND_DIALOG_PROFILE, b"trunk\0alice", self.now
                 ),
             )

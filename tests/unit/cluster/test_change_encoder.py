@@ -31,9 +31,9 @@ def encoder_with(
 
 
 def take(encoder: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], start: int) -> None:
-    encoder.begin_collecting_changes(start)
+    encoder.begin_change_batch(start)
     for table, key, body in states:
-        encoder.select_record_to_encode(table, key)
+        encoder.set_current_record(table, key)
         encoder.add_record_if_changed(body)
 
 
@@ -276,7 +276,7 @@ def test_delta_record_in_a_snapshot_is_rejected(pair):
     link, cluster = pair.clusters[2].link_by_peer[1], pair.clusters[2]
     codec = pair.stores[1].record_codec_by_table_id[LOCATION]
     whole = stored_record(pair, 1)
-    delta = codec.encode_delta(whole, codec.hash_part_unchanged_by_refresh(whole))
+    delta = codec.encode_delta(whole, codec.hash_static_fields(whole))
     assert (
         cluster.replication.apply_records(
             link, [(LOCATION, b"bob@example.com", delta)], pair.wall(2)

@@ -15,7 +15,7 @@ from proxy.cluster.messages import FrameKind
 from proxy.cluster.quota_division import (
     NodeChannelUsage,
     compute_desired_quotas,
-    compute_grantable_quotas,
+    divide_available_channels_among_nodes,
 )
 from proxy.cluster.quota_leader import PeerQuotaState
 from proxy.cluster.quota_messages import (
@@ -354,11 +354,11 @@ def test_clusterer_restart_never_oversubscribes_the_gateway():
 
 def test_node_gets_no_quota_until_its_calls_are_known():
     cluster = Nodes()
-    original_usage = cluster.quotas[2].gateway_usage
-    cluster.quotas[2].gateway_usage = lambda lost_nodes: None  # type: ignore[method-assign,assignment,return-value]
+    original_usage = cluster.quotas[2].active_calls_by_gateway
+    cluster.quotas[2].active_calls_by_gateway = lambda lost_nodes: None  # type: ignore[method-assign,assignment,return-value]
     cluster.run(SOON_MS)
     assert cluster.north_quotas()[1] == 0
-    cluster.quotas[2].gateway_usage = original_usage  # type: ignore[method-assign]
+    cluster.quotas[2].active_calls_by_gateway = original_usage  # type: ignore[method-assign]
     cluster.run(2 * SOON_MS)
     assert sum(cluster.north_quotas()) == CHANNELS
 
@@ -428,7 +428,7 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
         False,
     ]
     peer.assignment_by_gateway[NORTH] = QuotaAssignment(NORTH, 4, 9)
-    assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (True, 9)
+    assert (peer.has_unconfirmed_quota(NORTH), peer.reserved_channels(NORTH)) == (True, 9)
     # stale report
     peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(last_assignment_serial=2),)))
     assert peer.report_by_gateway[NORTH].last_assignment_serial == 3
@@ -441,7 +441,7 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
             (one._replace(last_assignment_serial=4, channel_demand=NodeChannelUsage(9, 4, 0)),),
         )
     )
-    assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (False, 9)
+    assert (peer.has_unconfirmed_quota(NORTH), peer.reserved_channels(NORTH)) == (False, 9)
     peer.on_report(
         QuotaReportMessage(
             1,
@@ -548,15 +548,21 @@ def test_channels_are_divided_by_demand(channels, needs, shares):
 
 
 def test_channels_still_held_by_others_are_not_assigned():
-    assert compute_grantable_quotas(30, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 1)]) == [
+    assert divide_available_channels_among_nodes(
+        30, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 1)]
+    ) == [
         15,
         8,
     ]
-    assert compute_grantable_quotas(30, [NodeChannelUsage(15, 15), NodeChannelUsage(8, 1)]) == [
+    assert divide_available_channels_among_nodes(
+        30, [NodeChannelUsage(15, 15), NodeChannelUsage(8, 1)]
+    ) == [
         22,
         8,
     ]
-    assert compute_grantable_quotas(10, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 5)]) == [
+    assert divide_available_channels_among_nodes(
+        10, [NodeChannelUsage(15, 15), NodeChannelUsage(15, 5)]
+    ) == [
         7,
         2,
     ]
@@ -572,7 +578,7 @@ def test_quotas_never_exceed_the_limit_for_random_demand():
         channels = rng.randrange(50)
         shares, quotas = (
             compute_desired_quotas(channels, needs),
-            compute_grantable_quotas(channels, needs),
+            divide_available_channels_among_nodes(channels, needs),
         )
         calls = [need.active_calls for need in needs]
         if sum(calls) <= channels:

@@ -23,9 +23,9 @@ from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
+    CallAndRateCountsMessage,
     FrameKind,
     HelloMessage,
-    ProfileAndRateCountsReport,
     ReplicationAck,
     SnapshotAck,
     SnapshotEnd,
@@ -182,7 +182,7 @@ def test_interrupted_snapshot_still_completes(happens):
     for cluster in trio.clusters.values():
         assert (
             cluster.anti_entropy.incoming_snapshot,
-            cluster.anti_entropy.count_snapshots_to_serve(trio.now),
+            cluster.anti_entropy.count_peers_awaiting_snapshot(trio.now),
         ) == (
             None,
             0,
@@ -227,7 +227,7 @@ def start_node_with_large_snapshot() -> tuple[ManualCluster, AntiEntropy, AntiEn
 
 def test_counts_over_the_per_node_limit_increment_a_counter(pair, monkeypatch):
     monkeypatch.setattr(bounds, "MAX_CLUSTER_COUNTERS_PER_NODE", 1)
-    counts_report = ProfileAndRateCountsReport(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
+    counts_report = CallAndRateCountsMessage(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
     for sequence in (7, 8):
         pair.inject_frame(FrameKind.COUNTS, 1, 2, counts_report.encode(), sequence)
     assert pair.clusters[2].outbox.counters["counts_refused"] == 4
@@ -470,7 +470,7 @@ def test_frames_are_accepted_relayed_or_rejected_by_their_header(
         target,
         trio.epochs[2],
         10**6,
-        ProfileAndRateCountsReport(()).encode(),
+        CallAndRateCountsMessage(()).encode(),
         hops,
     )
     node.on_frame(encode_frame(frame), trio.now, trio.wall(1))
@@ -854,7 +854,7 @@ def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
 def test_disabled_node_neither_accepts_nor_relays_frames():
     trio = ManualCluster(3)
     trio.run(1_000, 50)
-    one, report = trio.clusters[1], ProfileAndRateCountsReport(((1, b"trunk", 4),)).encode()
+    one, report = trio.clusters[1], CallAndRateCountsMessage(((1, b"trunk", 4),)).encode()
     one.set_enabled(False)
     for target in (1, 3):
         one.on_frame(
@@ -864,7 +864,7 @@ def test_disabled_node_neither_accepts_nor_relays_frames():
         )
     assert (
         one.drain_outbox(),
-        one.profile_and_rate_limit_counts.cluster_total(1, b"trunk", trio.now),
+        one.profile_and_rate_limit_counts.sum_over_all_nodes(1, b"trunk", trio.now),
     ) == (
         [],
         0,

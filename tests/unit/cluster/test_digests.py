@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.cluster import digests
+from proxy.cluster.content_hashes import RecordContentHashTable
 from proxy.cluster.digests import CHECKSUM_BUCKET_COUNT, AntiEntropyDigests
-from proxy.cluster.fingerprints import FingerprintTable
 from proxy.shm.hash_functions import fnv1a, fnv1a_slice, mix64
 
 STAMPS = st.integers(0, 2**64 - 1)
@@ -28,7 +28,7 @@ def test_key_hash_matches_the_fnv1a_test_vectors():
 def digests_of(changes: list[tuple[int, bytes, int, int]]) -> AntiEntropyDigests:
     digests = AntiEntropyDigests()
     for change in changes:
-        digests.update_record(*change)
+        digests.update_record_hashes(*change)
     return digests
 
 
@@ -47,40 +47,40 @@ def test_digests_depend_only_on_the_current_records(changes):
 
 def test_known_fingerprints_are_not_reported_as_a_change():
     digests = AntiEntropyDigests()
-    assert digests.update_record(1, b"a", 5, 0)
-    assert not digests.update_record(1, b"a", 5, 0)
-    assert digests.update_record(1, b"a", 5, 6)
+    assert digests.update_record_hashes(1, b"a", 5, 0)
+    assert not digests.update_record_hashes(1, b"a", 5, 0)
+    assert digests.update_record_hashes(1, b"a", 5, 6)
     unchanged = [
         digests.is_record_unchanged(1, b"a", *fingerprints)
         for fingerprints in ((5, 6), (5, 0), (4, 6))
     ]
     assert unchanged == [True, False, False]
-    assert digests.update_record(1, b"a", 0, 6)
-    assert digests.update_record(1, b"a", 0, 0)
-    assert not digests.update_record(1, b"a", 0, 0)
+    assert digests.update_record_hashes(1, b"a", 0, 6)
+    assert digests.update_record_hashes(1, b"a", 0, 0)
+    assert not digests.update_record_hashes(1, b"a", 0, 0)
     assert digests.root_digest == 0
 
 
 def test_unchanged_strings_are_recognized_until_a_peer_writes():
     checksums = AntiEntropyDigests()
-    assert checksums.update_record(1, b"a", 5, 0, 77) == digests.UPDATE_RESULT_CHANGED
-    assert checksums.update_record(1, b"a", 6, 0, 77) == digests.UPDATE_RESULT_DELTA_SUFFICES
-    assert checksums.update_record(1, b"a", 6, 0, 77) == 0
-    assert checksums.update_record(1, b"a", 7, 0, 78) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record_hashes(1, b"a", 5, 0, 77) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record_hashes(1, b"a", 6, 0, 77) == digests.UPDATE_RESULT_DELTA_SUFFICES
+    assert checksums.update_record_hashes(1, b"a", 6, 0, 77) == 0
+    assert checksums.update_record_hashes(1, b"a", 7, 0, 78) == digests.UPDATE_RESULT_CHANGED
     # written by a peer, so not every node may have it
-    assert checksums.update_record(1, b"a", 8, 0) == digests.UPDATE_RESULT_CHANGED
-    assert checksums.update_record(1, b"a", 9, 0, 78) == digests.UPDATE_RESULT_CHANGED
-    assert checksums.update_record(1, b"a", 0, 0) == digests.UPDATE_RESULT_CHANGED
-    assert checksums.update_record(1, b"a", 9, 0, 78) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record_hashes(1, b"a", 8, 0) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record_hashes(1, b"a", 9, 0, 78) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record_hashes(1, b"a", 0, 0) == digests.UPDATE_RESULT_CHANGED
+    assert checksums.update_record_hashes(1, b"a", 9, 0, 78) == digests.UPDATE_RESULT_CHANGED
 
 
 def test_one_differing_record_marks_one_bucket():
     local, remote = AntiEntropyDigests(), AntiEntropyDigests()
     for number in range(500):
-        local.update_record(1, b"%d" % number, number + 1, 0)
-        remote.update_record(1, b"%d" % number, number + 1, 0)
+        local.update_record_hashes(1, b"%d" % number, number + 1, 0)
+        remote.update_record_hashes(1, b"%d" % number, number + 1, 0)
     assert local.differing_buckets(remote.bucket_checksums) == bytes(CHECKSUM_BUCKET_COUNT)
-    remote.update_record(1, b"77", 1, 0)
+    remote.update_record_hashes(1, b"77", 1, 0)
     expected = local.differing_buckets(remote.bucket_checksums)
     assert [bucket for bucket in range(CHECKSUM_BUCKET_COUNT) if expected[bucket]] == [
         digests.digest_bucket_index(1, b"77")
@@ -93,7 +93,7 @@ def test_one_differing_record_marks_one_bucket():
 
 def test_tombstone_changes_the_digest():
     local, remote = AntiEntropyDigests(), AntiEntropyDigests()
-    local.update_record(1, b"a", 0, 9)
+    local.update_record_hashes(1, b"a", 0, 9)
     assert any(local.differing_buckets(remote.bucket_checksums))
 
 
@@ -118,7 +118,7 @@ def test_hash_values_match_the_protocol():
     assert digests.hash_bytes(b"", 0) == mix64(0xCBF29CE484222325)
     assert digests.hash_bytes(b"a", 0) == mix64(0xAF63DC4C8601EC8C)
     assert digests.hash_bytes(b"", 1) == mix64(0xCBF29CE484222325 ^ mix64(1))
-    assert digests.fingerprint_of_record_part(1, 2, 3) == mix64(mix64(3) ^ 2)
+    assert digests.compute_entry_checksum(1, 2, 3) == mix64(mix64(3) ^ 2)
 
 
 def test_table_id_does_not_collide_with_the_first_key_byte():
@@ -152,47 +152,47 @@ NAMES = st.builds(
 @settings(max_examples=200)
 @given(st.lists(st.tuples(NAMES, st.sampled_from([0, 1, LAST])), max_size=120))
 def test_fingerprint_table_behaves_like_a_dict(changes):
-    table, model = FingerprintTable(), {}
+    table, model = RecordContentHashTable(), {}
     for name, value in changes:
         name = name or 1
-        table.set_fingerprint(name, value)
+        table.set_content_hash(name, value)
         if value:
             model[name] = value
         else:
             model.pop(name, None)
         assert table.used_entry_count == len(model)
     for name in {name or 1 for name, _ in changes}:
-        assert table.get_fingerprint(name) == model.get(name, 0)
+        assert table.get_content_hash(name) == model.get(name, 0)
 
 
 def test_fingerprint_table_holds_many_entries():
-    table = FingerprintTable()
+    table = RecordContentHashTable()
     names = [(number * 0x9E3779B97F4A7C15 + 1) & LAST for number in range(20_000)]
     for name in names:
-        table.set_fingerprint(name, name)
+        table.set_content_hash(name, name)
     assert table.used_entry_count == len(names)
-    assert all(table.get_fingerprint(name) == name for name in names)
+    assert all(table.get_content_hash(name) == name for name in names)
     for name in names[::2]:
-        table.set_fingerprint(name, 0)
-    assert [table.get_fingerprint(name) for name in names[:4]] == [0, names[1], 0, names[3]]
+        table.set_content_hash(name, 0)
+    assert [table.get_content_hash(name) for name in names[:4]] == [0, names[1], 0, names[3]]
     assert table.used_entry_count == len(names) // 2
 
 
 def test_fingerprint_table_keeps_the_extra_value_with_its_entry():
-    table = FingerprintTable()
+    table = RecordContentHashTable()
     for name in range(1, 1_000):
-        table.set_fingerprint(name << 3, name, name + 7)
-    table.set_fingerprint(16, 5, 9)
-    table.set_fingerprint(8, 0)
+        table.set_content_hash(name << 3, name, name + 7)
+    table.set_content_hash(16, 5, 9)
+    table.set_content_hash(8, 0)
     offsets = {name: table.find_entry_offset(name << 3) for name in (1, 2, 3, 999)}
-    assert [table.stable_fields_hash_at_offset(at) for at in offsets.values()] == [0, 9, 10, 1_006]
-    assert [table.fingerprint_at_offset(at) for at in offsets.values()] == [0, 5, 3, 999]
+    assert [table.static_fields_hash_at_offset(at) for at in offsets.values()] == [0, 9, 10, 1_006]
+    assert [table.content_hash_at_offset(at) for at in offsets.values()] == [0, 5, 3, 999]
 
 
 def test_fingerprint_table_accepts_zero_as_a_key():
-    table = FingerprintTable()
-    assert table.get_fingerprint(0) == 0
-    table.set_fingerprint(0, 5)
-    assert (table.get_fingerprint(0), table.used_entry_count) == (5, 1)
-    table.set_fingerprint(0, 0)
-    assert (table.get_fingerprint(0), table.used_entry_count) == (0, 0)
+    table = RecordContentHashTable()
+    assert table.get_content_hash(0) == 0
+    table.set_content_hash(0, 5)
+    assert (table.get_content_hash(0), table.used_entry_count) == (5, 1)
+    table.set_content_hash(0, 0)
+    assert (table.get_content_hash(0), table.used_entry_count) == (0, 0)

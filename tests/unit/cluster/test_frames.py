@@ -18,9 +18,9 @@ from proxy.cluster.frames import (
     encode_records,
 )
 from proxy.cluster.messages import (
+    CallAndRateCountsMessage,
     ClusterHeartbeat,
     HelloMessage,
-    ProfileAndRateCountsReport,
     SnapshotRequest,
     decode_snapshot_request_id,
 )
@@ -261,14 +261,14 @@ def test_counts_frame_size_limit():
         (1, b"%d" % number, 1) for number in range(bounds.MAX_CLUSTER_COUNTERS_PER_FRAME)
     )
     assert (
-        ProfileAndRateCountsReport.decode(
-            ProfileAndRateCountsReport(largest).encode()
+        CallAndRateCountsMessage.decode(
+            CallAndRateCountsMessage(largest).encode()
         ).profile_and_rate_counts
         == largest
     )
     with pytest.raises(BadClusterFrame):
-        ProfileAndRateCountsReport.decode(
-            ProfileAndRateCountsReport((*largest, (1, b"one more", 1))).encode()
+        CallAndRateCountsMessage.decode(
+            CallAndRateCountsMessage((*largest, (1, b"one more", 1))).encode()
         )
 
 

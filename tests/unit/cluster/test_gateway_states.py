@@ -16,7 +16,7 @@ from proxy.cluster.gateway_states import (
     RECORD_KIND_GATEWAY_HEALTH,
     GatewayStateStore,
     decode_state_record,
-    state_record_key,
+    gateway_state_key,
     sweep_tombstones,
 )
 from proxy.cluster.merge import encode_tombstone
@@ -24,7 +24,7 @@ from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT
 from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.errors import TableFull
 from proxy.limits import bounds
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.table_ids import GATEWAY_STATES_TABLE_ID
 from proxy.versions.hlc import HybridClock, version_timestamp_ms
@@ -42,7 +42,7 @@ class Side:
 
     def __init__(self, number: int, directory: Path) -> None:
         self.table = DestinationHealthTable.create(str(directory / f"{number}.table"), 64)
-        self.ring = TableChangeRing.create(None, 256)
+        self.ring = ChangeLogRingBuffer.create(None, 256)
         self.table.enable_change_log(self.ring, GATEWAY_STATES_TABLE_ID)
         self.states = GatewayStateStore(self.table, number, HybridClock())
         self.store = ReplicatedTableStore(self.ring, [GatewayStateReplicationAdapter(self.table)])
@@ -50,8 +50,8 @@ class Side:
     def replicate_to(self, other: Side) -> int:
         """Replicate the local changes to `other`; return how many were new there."""
         encoder = ChangeEncoder(AntiEntropyDigests(), self.store.record_codec_by_table_id, set())
-        encoder.begin_collecting_changes(0)
-        assert self.store.read_changes(100, 0, encoder) >= 0
+        encoder.begin_change_batch(0)
+        assert self.store.encode_unread_changes(100, 0, encoder) >= 0
         encoder.finish_collecting_changes()
         return sum(
             other.store.merge_peer_record(*record, AT_ONCE) is not None
@@ -81,14 +81,14 @@ def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
         1,
     )
     assert version_timestamp_ms(record.version) == NOW
-    assert list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)) == [record]
+    assert list(one.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)) == [record]
     assert (
-        list(one.states.records_of_kind(RECORD_KIND_ADMIN_STATE))
-        == list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH[:-1]))
+        list(one.states.iter_states_of_type(RECORD_KIND_ADMIN_STATE))
+        == list(one.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH[:-1]))
         == []
     )
     assert not one.table.scan_expired(2**32 - 1, 0, 99)[0]
-    assert (one.table.count, one.table.statistics_total) == (1, 1)
+    assert (one.table.count, one.table.total_item_count) == (1, 1)
 
 
 def test_last_writer_wins_on_both_nodes(pair):
@@ -104,7 +104,7 @@ def test_last_writer_wins_on_both_nodes(pair):
     assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW - 60_000)
     assert one.replicate_to(two) == 1
     assert [
-        record.payload for record in two.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+        record.payload for record in two.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)
     ] == [DOWN]
 
 
@@ -120,7 +120,7 @@ def test_write_is_retried_after_a_concurrent_write(pair):
         RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW
     )  # type: ignore[arg-type]
     assert [
-        record.payload for record in one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+        record.payload for record in one.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)
     ] == [DOWN]
 
 
@@ -132,7 +132,7 @@ def test_each_site_has_its_own_gateway_state(pair):
     two.replicate_to(one)
     payload_by_site = {
         record.gateway_or_node_key[0]: record.payload
-        for record in one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+        for record in one.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)
     }
     assert payload_by_site == {b"berlin": DOWN, b"munich": UP}
 
@@ -140,30 +140,30 @@ def test_each_site_has_its_own_gateway_state(pair):
 def test_removed_state_is_not_resurrected(pair):
     one, two = pair
     one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
-    late = one.table.read_with_commit_stamp(state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[0]
+    late = one.table.read_with_cas_token(gateway_state_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[0]
     one.replicate_to(two)
     assert two.states.remove_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, NOW + 1)
     assert not two.states.remove_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, NOW + 2)
     two.replicate_to(one)
     assert (
-        list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH))
-        == list(two.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH))
+        list(one.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH))
+        == list(two.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH))
         == []
     )
     assert late is not None
     assert (
         one.store.merge_peer_record(
             GATEWAY_STATES_TABLE_ID,
-            state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH),
+            gateway_state_key(RECORD_KIND_GATEWAY_HEALTH, NORTH),
             late,
             AT_ONCE,
         )
         is None
     )
-    assert two.table.read_with_commit_stamp(state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[
+    assert two.table.read_with_cas_token(gateway_state_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[
         0
     ] == encode_tombstone(NOW + 1 << 16, 2)
-    assert (two.table.count, two.table.statistics_total) == (1, 0)
+    assert (two.table.count, two.table.total_item_count) == (1, 0)
     later = (NOW + 1) // 1_000 + MIN_TOMBSTONE_AGE_S
     assert sweep_tombstones(one.table, later - 1, 2**64 - 1) == 0
     assert sweep_tombstones(one.table, later, 0) == 0
@@ -179,7 +179,7 @@ def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
     assert (
         sorted(
             record.gateway_or_node_key[0]
-            for record in one.states.records_of_kind(RECORD_KIND_ADMIN_STATE)
+            for record in one.states.iter_states_of_type(RECORD_KIND_ADMIN_STATE)
         )
         == names
     )
@@ -190,7 +190,7 @@ def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
 
 def test_corrupt_record_is_treated_as_absent(pair):
     one, _ = pair
-    key = state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH)
+    key = gateway_state_key(RECORD_KIND_GATEWAY_HEALTH, NORTH)
     assert decode_state_record(key, b"garbage") is None
     one.table.commit(key, 0, b"garbage", 0, 1)
     assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW)
@@ -199,7 +199,7 @@ def test_corrupt_record_is_treated_as_absent(pair):
 def test_long_names_are_truncated_and_a_full_table_accepts_updates(pair):
     one, _ = pair
     assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, b"x" * 1_000, b"r" * 1_000, NOW)
-    (record,) = one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+    (record,) = one.states.iter_states_of_type(RECORD_KIND_GATEWAY_HEALTH)
     assert len(record.gateway_or_node_key[0]) == bounds.MAX_GATEWAY_URI_BYTES
     assert len(record.payload) == bounds.MAX_GATEWAY_DOWN_REASON_BYTES
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.errors import RecordVersionsExhausted
+from proxy.errors import VersionClockOverflowError
 from proxy.versions.hlc import HybridClock, version_timestamp_ms
 
 LAST = 2**64 - 1
@@ -65,7 +65,7 @@ def test_an_older_version_changes_nothing():
 def test_tick_after_the_last_version_raises():
     clock = HybridClock()
     assert clock.next_version(1, LAST - 1) == LAST
-    with pytest.raises(RecordVersionsExhausted):
+    with pytest.raises(VersionClockOverflowError):
         clock.next_version(1)
 
 

@@ -100,13 +100,13 @@ def test_window_limits_frames_in_flight():
     sender = started_sender()
     sender.on_frame_sent(1, 0)
     sender.on_frame_sent(3, 0)
-    assert not sender.may_send(9)
+    assert not sender.may_send_next_batch(9)
     sender.on_ack(1, 2, False, 5)
-    assert sender.may_send(9)
+    assert sender.may_send_next_batch(9)
     sender.on_ack(1, 1, False, 6)
-    assert not sender.may_send(9)
+    assert not sender.may_send_next_batch(9)
     sender.on_ack(3, 0, True, 7)
-    assert not sender.may_send(9), "the receiver has granted no credit"
+    assert not sender.may_send_next_batch(9), "the receiver has granted no credit"
 
 
 def test_unacknowledged_frames_are_resent_with_backoff():
@@ -129,21 +129,23 @@ def test_unacknowledged_frames_are_resent_with_backoff():
 
 def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
     sender = started_sender(4)
-    assert sender.ack_wait_ms(50) == 0
+    assert sender.time_waiting_for_ack_ms(50) == 0
     sender.on_frame_sent(1, 100)
     sender.on_frame_sent(2, 90 + TIMERS.retransmit_timeout_ms)
     assert sender.check_retransmit_timeout(100 + TIMERS.retransmit_timeout_ms)
-    assert sender.ack_wait_ms(1_000) == 900
+    assert sender.time_waiting_for_ack_ms(1_000) == 900
     sender.on_ack(1, 4, False, 1_100)
-    assert sender.ack_wait_ms(1_110) == 10
+    assert sender.time_waiting_for_ack_ms(1_110) == 10
     assert sender.rewind_for_retransmit(1, 1_400)
     sender.on_frame_sent(2, 1_500)
-    assert sender.ack_wait_ms(1_600) == 500, "a retransmission does not restart the wait"
+    assert sender.time_waiting_for_ack_ms(1_600) == 500, (
+        "a retransmission does not restart the wait"
+    )
     sender.on_ack(2, 4, True, 1_700)
-    assert sender.ack_wait_ms(9_000) == 0
+    assert sender.time_waiting_for_ack_ms(9_000) == 0
     sender.on_frame_sent(3, 2_000)
     assert sender.rewind_for_retransmit(5, 2_100)  # the peer received more by another path
-    assert sender.ack_wait_ms(9_000) == 0
+    assert sender.time_waiting_for_ack_ms(9_000) == 0
 
 
 def test_begin_resets_all_sending_state():
@@ -159,8 +161,12 @@ def test_begin_resets_all_sending_state():
     sender.on_ack(8, 2, True, 902)
     sender.on_frame_sent(9, 903)
     sender.stop_sending()
-    assert not sender.may_send(10)
-    assert (sender.ack_wait_ms(9_000), sender.frames_in_flight, sender.is_peer_synced) == (
+    assert not sender.may_send_next_batch(10)
+    assert (
+        sender.time_waiting_for_ack_ms(9_000),
+        sender.frames_in_flight,
+        sender.is_peer_synced,
+    ) == (
         0,
         0,
         False,
@@ -175,7 +181,7 @@ def test_late_ack_cancels_a_pending_retransmission():
     assert not sender.check_retransmit_timeout(TIMERS.retransmit_timeout_ms), "an ACK has arrived"
     assert sender.rewind_for_retransmit(1, 2_000)
     sender.on_ack(3, 4, True, 2_001)
-    assert not sender.may_send(3)
+    assert not sender.may_send_next_batch(3)
 
 
 def test_repeated_nacks_rewind_only_once():

@@ -95,8 +95,12 @@ def test_clock_offsets_of_peers_are_tracked():
         100,
         3_000,
     )
-    assert [membership.allowed_clock_lead_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]
-    assert membership.allowed_clock_lead_ms(2, 9_000_000) == 9_000_000
+    assert [membership.future_timestamp_tolerance_ms(node, 99) for node in (2, 3, 4)] == [
+        3_600_000,
+        99,
+        99,
+    ]
+    assert membership.future_timestamp_tolerance_ms(2, 9_000_000) == 9_000_000
 
 
 # -- Status output --------------------------------------------------------------------------------

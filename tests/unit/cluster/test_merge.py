@@ -9,7 +9,7 @@ from proxy.cluster.merge import (
     LastWriterWinsCodec,
     encode_live_record,
     encode_tombstone,
-    extract_record_payload,
+    strip_version_header,
 )
 from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.versions.record_codec import merge_peer_record
@@ -50,7 +50,7 @@ def test_newer_version_changes_the_fingerprints(a, b):
         CODEC.highest_replication_version(a), CODEC.highest_replication_version(b)
     )
     if CODEC.highest_replication_version(a) != CODEC.highest_replication_version(b):
-        assert CODEC.live_and_tombstone_fingerprints(a) != CODEC.live_and_tombstone_fingerprints(b)
+        assert CODEC.data_and_tombstone_checksums(a) != CODEC.data_and_tombstone_checksums(b)
 
 
 def test_merge_orders_by_version_origin_tombstone_then_bytes():
@@ -65,12 +65,12 @@ def test_merge_orders_by_version_origin_tombstone_then_bytes():
 
 
 def test_tombstone_has_a_tombstone_fingerprint_and_no_payload():
-    live, dead = CODEC.live_and_tombstone_fingerprints(encode_live_record(7, 1, b"x"))
+    live, dead = CODEC.data_and_tombstone_checksums(encode_live_record(7, 1, b"x"))
     assert (live != 0, dead) == (True, 0)
-    live, dead = CODEC.live_and_tombstone_fingerprints(encode_tombstone(7, 1))
+    live, dead = CODEC.data_and_tombstone_checksums(encode_tombstone(7, 1))
     assert (live, dead != 0) == (0, True)
-    assert extract_record_payload(encode_live_record(7, 1, b"x")) == b"x"
-    assert extract_record_payload(encode_tombstone(7, 1)) is None
+    assert strip_version_header(encode_live_record(7, 1, b"x")) == b"x"
+    assert strip_version_header(encode_tombstone(7, 1)) is None
 
 
 def test_malformed_bodies_are_rejected():

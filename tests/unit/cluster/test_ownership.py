@@ -26,7 +26,7 @@ def test_tombstones_are_kept_until_all_nodes_have_them(pair):
 
 def test_grace_period_grows_with_clock_offset(pair):
     replication = pair.clusters[1].replication
-    assert replication.replica_expiry_grace_s(2) == 5
+    assert replication.grace_period_for_expired_records_s(2) == 5
     pair.clusters[1].membership.peers[2].clock_offset_ms = -3_200
-    assert replication.replica_expiry_grace_s(2) == 5 + 7
-    assert replication.replica_expiry_grace_s(99) == 5 + 7
+    assert replication.grace_period_for_expired_records_s(2) == 5 + 7
+    assert replication.grace_period_for_expired_records_s(99) == 5 + 7

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.peer_watch import PeerDialogSyncTracker
+from proxy.cluster.peer_watch import DialogReplicationMonitor
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
     PEERS_RESYNC_PENDING,
@@ -21,7 +21,7 @@ class WatchedPair(ManualCluster):
 
     def __init__(self) -> None:
         super().__init__()
-        self.watch = PeerDialogSyncTracker(self.clusters[2], WAIT_S * 1_000)
+        self.watch = DialogReplicationMonitor(self.clusters[2], WAIT_S * 1_000)
         self.messages = 0
         assert self.after(9) == PEERS_IN_SYNC
 
@@ -30,7 +30,7 @@ class WatchedPair(ManualCluster):
         for _ in range(seconds):
             self.run(1_000, 50)
             self.messages += messages
-            state = self.watch.update(self.now, self.messages)
+            state = self.watch.evaluate_sync_state(self.now, self.messages)
         return state
 
     def cut(self) -> None:
@@ -56,10 +56,13 @@ def test_heartbeat_is_late_before_the_peer_counts_as_down(pair):
     """The virtual IP may move that soon."""
     pair.cut()
     pair.run(700)
-    assert pair.watch.update(pair.now, 0) == PEERS_IN_SYNC
-    assert pair.watch.is_heartbeat_late(pair.now)
+    assert pair.watch.evaluate_sync_state(pair.now, 0) == PEERS_IN_SYNC
+    assert pair.watch.is_any_peer_heartbeat_late(pair.now)
     pair.frame_filter = deliver_all
-    assert (pair.after(1), pair.watch.is_heartbeat_late(pair.now)) == (PEERS_IN_SYNC, False)
+    assert (pair.after(1), pair.watch.is_any_peer_heartbeat_late(pair.now)) == (
+        PEERS_IN_SYNC,
+        False,
+    )
 
 
 def test_node_without_traffic_waits_until_some_arrives(pair):
@@ -109,5 +112,5 @@ def test_steady_clock_follows_the_active_node(pair, active, base, lag):
     lags = []
     for _ in range(3):
         pair.after(1)
-        lags.append(pair.watch.dialog_clock_correction_ms("vip", pair.now))
+        lags.append(pair.watch.clock_offset_to_cluster_ms("vip", pair.now))
     assert lags == [0, 0, lag]

@@ -51,7 +51,7 @@ def state_of(pair: ManualCluster) -> list[object]:
             cluster.anti_entropy.outgoing_snapshot,
             cluster.anti_entropy.has_completed_initial_sync,
         ),
-        cluster.sharing_tags.heartbeat_entries(),
+        cluster.sharing_tags.tag_states_for_heartbeat(),
     ]
 
 

@@ -17,7 +17,7 @@ def tags(node: int = 1) -> SharingTags:
 
 def test_a_tag_boots_as_backup():
     assert tags().state("vip") == "backup"
-    assert tags().heartbeat_entries() == []
+    assert tags().tag_states_for_heartbeat() == []
     assert not tags().is_active("unconfigured")
     with pytest.raises(KeyError):
         tags().activate("unconfigured", WALL)
@@ -59,7 +59,7 @@ def test_nodes_agree_after_exchanging_all_tag_states(moves):
         else:
             nodes[number].deactivate("vip", WALL)
     for _ in range(3):
-        states = [entry for node in nodes.values() for entry in node.heartbeat_entries()]
+        states = [entry for node in nodes.values() for entry in node.tag_states_for_heartbeat()]
         for node in nodes.values():
             for name, epoch, holder in reversed(states):
                 node.on_peer_tag_state(name, epoch, holder, WALL)

@@ -115,7 +115,7 @@ def test_donor_serves_one_joiner_until_it_acknowledges_the_end():
     nodes.put(1, b"call")
     nodes.request_snapshot(2, 2, 3, 4)
     assert nodes.run_and_collect() == ["3 SNAPSHOT_DEFERRED", "4 SNAPSHOT_DEFERRED", "2 SNAPSHOT 1"]
-    assert donor.count_snapshots_to_serve(nodes.now) == 3
+    assert donor.count_peers_awaiting_snapshot(nodes.now) == 3
     nodes.acknowledge(3, 1)
     assert nodes.run_and_collect() == []
     nodes.acknowledge(2, 1)

@@ -134,7 +134,7 @@ class TranscriptCluster(ManualCluster):
                 f"held by {cluster.sharing_tags.get('vip').active_node or 'nobody'}"
             )
             now[f"{number} of calls"] = str(
-                cluster.profile_and_rate_limit_counts.cluster_total(
+                cluster.profile_and_rate_limit_counts.sum_over_all_nodes(
                     COUNT_KIND_DIALOG_PROFILE, b"trunk", self.now
                 )
             )

@@ -49,7 +49,7 @@ def test_http_request_fails_closed_only_at_limits_that_the_old_server_lacks(monk
     monkeypatch.setattr(access, "sipherd", http_lookup, raising=False)
     for failure in (http_lookup.LOOKUP_TIMED_OUT, http_lookup.LOOKUP_UNREACHABLE):
         assert (
-            access.raise_if_limit_exceeded(None, http_lookup.failed_http_result(failure)).status
+            access.raise_if_lookup_hit_limit(None, http_lookup.failed_http_result(failure)).status
             == 0
         )
     for result in (
@@ -58,7 +58,7 @@ def test_http_request_fails_closed_only_at_limits_that_the_old_server_lacks(monk
         SqlResult(failure=FAILURE_TEXT_BY_QUERY_STATUS[QueryStatus.TIMED_OUT]),
     ):
         with pytest.raises(RuntimeError, match=result.failure):
-            access.raise_if_limit_exceeded(None, result)
+            access.raise_if_lookup_hit_limit(None, result)
 
 
 def test_limits_are_as_wide_as_the_original(tmp_path):
@@ -113,7 +113,8 @@ def test_gateway_that_sent_the_request_sets_the_attributes(tmp_path):
 
 def test_url_with_text_from_the_request_is_valid():
     assert (
-        access.http_url("192.0.2.80/a?name=J\xf6 B%2B") == "http://192.0.2.80/a?name=J%C3%B6%20B%2B"
+        access.normalize_http_url("192.0.2.80/a?name=J\xf6 B%2B")
+        == "http://192.0.2.80/a?name=J%C3%B6%20B%2B"
     )
 
 

@@ -13,11 +13,11 @@ from proxy.errors import SipherdError
 from tests.support.convert.oracle.converted import KitNetwork
 from workers.convert.compare import isolated_network
 from workers.convert.compare.comparison import (
-    ServerComparisonPlan,
+    ComparisonTestSetup,
+    adapt_original_script_for_test,
     build_comparison_plan,
     compare_servers,
-    prepare_original_script,
-    write_loadable_script,
+    write_script_without_missing_modules,
 )
 from workers.convert.compare.message_diff import find_differences
 from workers.convert.compare.scenarios import (
@@ -136,7 +136,7 @@ def test_missing_message_or_step_is_a_difference():
     assert find_differences([step], [step, ("timer", [])]) == ["+after timer:"]
 
 
-def plan_of(directory: Path, script: str) -> ServerComparisonPlan:
+def plan_of(directory: Path, script: str) -> ComparisonTestSetup:
     file = directory / "kamailio.cfg"
     file.write_text(script)
     return build_comparison_plan(convert_script(file, {}), Preprocessor(file, {}))
@@ -194,11 +194,11 @@ loadmodule "sl.so" # honeymoon
 # modparam("usrloc", "db_url", "postgres://a:b@127.0.0.9/c")
 request_route { moon_is_full(); }
 """)
-    plan = ServerComparisonPlan(("127.0.0.1", 5070), "example.com", [], [])
+    plan = ComparisonTestSetup(("127.0.0.1", 5070), "example.com", [], [])
     read, made = Preprocessor(script, {}), convert_script(script, {})
-    lines = prepare_original_script(tmp_path, read, made, plan, "kamailio")
+    lines = adapt_original_script_for_test(tmp_path, read, made, plan, "kamailio")
     with pytest.raises(SipherdError, match=r"script\.cfg:13: .*; missing modules: moon$"):
-        write_loadable_script(lines, "kamailio", file)
+        write_script_without_missing_modules(lines, "kamailio", file)
     assert [*filter(None, file.read_text().split("\n"))] == [
         f'#!define DB "text://{tmp_path}/tables"',
         *(

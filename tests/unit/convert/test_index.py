@@ -28,19 +28,22 @@ def index() -> ScriptIndex:
 
 
 def test_calls_have_resolved_arguments_and_exclude_comments_and_log_text(index):
-    found = [(call.argument(), call.constant()) for call in index.calls("lookup", "save")]
+    found = [
+        (call.argument_text(), call.constant_argument())
+        for call in index.find_function_calls("lookup", "save")
+    ]
     assert found == [("location", "location"), ("loc_$(fd)", None)]
     assert (index.strings, index.patterns) == (["location", "loc_"], ["^0"])
 
 
 def test_modules_and_parameters_are_found_by_name(index):
-    assert index.loads("usrloc")
-    assert not index.loads("auth_db")
+    assert index.loads_any_module("usrloc")
+    assert not index.loads_any_module("auth_db")
     assert index.parameter_values("auth_db.use_domain") == ["1"]
 
 
 def test_variables_are_found_in_any_spelling_and_inside_other_variables(index):
     assert [each.text for each in index.assignments_to("$avp(code)")] == ["lookup(TABLE)"]
     assert index.uses_of("$avp(s:Code)") == {USE_AS_CONDITION, "< 0", USE_IN_LOG}
-    assert [each.argument for each in index.reads("var")] == ["name"]
-    assert index.reads("var", "hdr", with_logs=False) == []
+    assert [each.argument for each in index.find_variable_reads("var")] == ["name"]
+    assert index.find_variable_reads("var", "hdr", include_log_statements=False) == []

@@ -79,5 +79,5 @@ def test_saved_nat_flag_applies_whether_or_not_sipherd_detects_nat(tmp_path, con
     )
     bob, contact = "sip:bob@example.com", {"Contact": f"<sip:bob@{contact_host}>"}
     kit.request("REGISTER", "sip:example.com", to=bob, headers=contact)
-    assert "save_with_nat_flag(request" in (tmp_path / "routing.py").read_text()
+    assert "save_binding_with_nat_flag(request" in (tmp_path / "routing.py").read_text()
     assert kit.request("INVITE", bob)[-1].header("X-Nat") == "1"

@@ -144,7 +144,7 @@ def test_media_flags_in_a_variable_are_checked_and_applied(tmp_path, more, is_re
 def test_recording_keeps_the_earlier_media_options(tmp_path):
     lines = 'set_rtpengine_set("2");\nrtpengine_offer("RTP/SAVP");\nstart_recording();\nt_relay();'
     assert one(tmp_path, lines).split("\n")[-4:-1] == [
-        "media_options(request, relay_set=2)",
+        "merge_media_relay_options(request, relay_set=2)",
         'anchor_media(request, callee="srtp")',
         "anchor_media(request, record=True)",
     ]

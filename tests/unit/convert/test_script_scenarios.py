@@ -10,7 +10,7 @@ from tests.support.convert.conversion import convert_text
 from tests.support.convert.oracle.converted import KitNetwork
 from workers.convert.compare.comparison import build_comparison_plan
 from workers.convert.compare.scenarios import ScenarioPlayer
-from workers.convert.compare.script_scenarios import example_matching
+from workers.convert.compare.script_scenarios import generate_string_matching_regex
 from workers.convert.script.preprocessor import Preprocessor
 from workers.testing.policy_kit import PolicyKit
 
@@ -77,4 +77,4 @@ def test_scenarios_reach_every_branch_behind_an_address_check(tmp_path):
     ],
 )
 def test_example_is_derived_from_a_pattern(pattern, example):
-    assert example_matching(pattern) == example
+    assert generate_string_matching_regex(pattern) == example

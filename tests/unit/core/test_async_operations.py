@@ -14,7 +14,7 @@ import pytest
 from proxy.api.request import Request
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation, rounded_timeout_s
-from proxy.core.relay_outcome import RelayOutcome
+from proxy.core.relay_future import RelayFuture
 from proxy.features.lookups.http_lookup import (
     FAILURE_TEXT_BY_CODE,
     LOOKUP_OK,
@@ -142,7 +142,7 @@ def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
         await AsyncOperation()
 
     async def another(request: Request) -> None:
-        await RelayOutcome()
+        await RelayFuture()
 
     for directory, policy in (("a", nobody), ("b", another)):
         (tmp_path / directory).mkdir()

@@ -20,7 +20,7 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.gateways.health_check import build_options_ping
-from proxy.features.uac.dialog_requests import clear_pending_bye, mark_byes_pending
+from proxy.features.uac.dialog_requests import mark_bye_as_completed, mark_byes_pending
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
 
@@ -176,7 +176,7 @@ def test_byes_stay_pending_until_last_callee_completes(last):
         b"key", state=int(DialogState.DELETED), flags=BYE_PENDING_FLAGS, callees=legs
     )
     for tag, bit, flags in ((b"a", FLAG_BYE_TO_CALLEE_PENDING, BYE_PENDING_FLAGS), (b"b", last, 0)):
-        assert clear_pending_bye(record, tag, bit, 7, DialogTimerSettings())
+        assert mark_bye_as_completed(record, tag, bit, 7, DialogTimerSettings())
         assert record.flags == flags
 
 

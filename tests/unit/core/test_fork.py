@@ -17,7 +17,7 @@ from proxy.core.branch import (
     merge_challenge_headers,
     responder_nat_address,
 )
-from proxy.core.targets import target_at_nat_address
+from proxy.core.targets import make_target_behind_nat
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_BRANCHES
 from proxy.registrar.lookup import target_for
@@ -274,7 +274,7 @@ def test_contact_with_public_ip_but_wrong_port_is_reached_at_source():
     answer = parse(build_response(request(), 200, b"OK", b"b", b"Contact: <%b>\r\n" % contact))
     assert (
         responder_nat_address(
-            answer, target_at_nat_address(contact, seen.hostport_with_uri_params, b""), seen
+            answer, make_target_behind_nat(contact, seen.hostport_with_uri_params, b""), seen
         )
         == seen.hostport_with_uri_params
     )
@@ -362,7 +362,7 @@ def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
 def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_path):
     kit = kit_of(tmp_path, "request.hide(True); request.relay(request.lookup()[:1])")
     sent = kit.request("INVITE", "sip:bob@example.com")
-    assert kit.world.layer.call_id_hashes() == {
+    assert kit.world.layer.call_id_hashes_of_transactions() == {
         hash_call_id(datagram.message.call_id) for datagram in sent
     }
     kit.answer(sent[-1], 200)

@@ -94,7 +94,7 @@ def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
     )
     forwarding.flow_tokens += b";names=forged"
     forwarding.fix_contact_after_nat_change()
-    forwarding.rewrite_in_dialog_from_to()
+    forwarding.rewrite_from_and_to_headers_in_dialog()
     assert forwarding.pending_header_changes is None
 
 

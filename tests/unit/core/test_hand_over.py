@@ -11,7 +11,7 @@ from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.policy_tools.services import PolicyServices
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
-from workers.testing.configured import AutoCreatedScriptTables
+from workers.testing.configured import LazyKeyValueTables
 
 ALICE = address("192.0.2.1:5060")
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
@@ -99,7 +99,7 @@ def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
         world.counters,
         world.worker.log,
     )
-    tables = world.worker.features[PolicyServices].tables = AutoCreatedScriptTables(
+    tables = world.worker.features[PolicyServices].tables = LazyKeyValueTables(
         world.worker, tmp_path
     )
     elsewhere = FakeHandOver(world)

@@ -1,6 +1,6 @@
 """Features attach to the core through the registry."""
 
-from proxy.core.hooks import Feature, get_topology_filter
+from proxy.core.hooks import Feature, get_topology_hiding_hooks
 from proxy.core.registry import HOOK_NAMES, FeatureRegistry
 from proxy.features.topology_hiding.filter import TopologyHiding
 from tests.support.calls.bench import CALLER, request, world
@@ -72,5 +72,8 @@ def test_messages_pass_unchanged_without_a_topology_filter(tmp_path):
     worker = world(tmp_path).worker
     worker.features[TopologyHiding] = None
     message = request()
-    assert get_topology_filter(worker).restore_request(message) is None
-    assert get_topology_filter(worker).rewrite_response(message, b"datagram", None) == b"datagram"
+    assert get_topology_hiding_hooks(worker).undo_hiding_in_request(message) is None
+    assert (
+        get_topology_hiding_hooks(worker).rewrite_response(message, b"datagram", None)
+        == b"datagram"
+    )

@@ -7,7 +7,10 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import TCP, UDP
-from proxy.core.next_hop.large_requests import TCP_UNAVAILABLE_CACHE_SIZE, LargeRequestTcpSelector
+from proxy.core.next_hop.large_requests import (
+    TCP_UNAVAILABLE_CACHE_SIZE,
+    TcpFallbackForLargeRequests,
+)
 from proxy.registrar.lookup import target_for
 from proxy.sip.address import address_with_transport
 from proxy.sip.patching import build_response
@@ -24,7 +27,7 @@ class Node(World):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, streams=("tcp:192.0.2.100:5060",))
-        self.worker.tcp_selector_for_large_requests = LargeRequestTcpSelector(1_300)
+        self.worker.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(1_300)
         self.alice = ScriptedPhone("alice", ALICE)
 
     def send_message(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
@@ -65,7 +68,7 @@ def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, trans
 )
 def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
     target = target_for(b"sip:49301@192.0.2.50", next_hop)
-    tcp_address = LargeRequestTcpSelector(1_300).tcp_address_if_large(
+    tcp_address = TcpFallbackForLargeRequests(1_300).tcp_address_if_large(
         request(to_tag=to_tag), target, CARRIER, 0.0
     )
     assert tcp_address == (address_with_transport(CARRIER, TCP) if by_tcp else None)
@@ -75,7 +78,7 @@ def test_request_of_exactly_the_limit_uses_udp(node):
     uri = "sip:49301@192.0.2.50"
     size = len(node.send_message(uri)[0].data)
     for limit, transport in ((size, UDP), (size - 1, TCP)):
-        node.worker.tcp_selector_for_large_requests = LargeRequestTcpSelector(limit)
+        node.worker.tcp_selector_for_large_requests = TcpFallbackForLargeRequests(limit)
         assert node.send_message(uri)[0].to.transport == transport
 
 
@@ -106,7 +109,7 @@ def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
 
 
 def test_tcp_failure_cache_is_limited():
-    large, target = LargeRequestTcpSelector(1_300), target_for(b"sip:49301@192.0.2.50")
+    large, target = TcpFallbackForLargeRequests(1_300), target_for(b"sip:49301@192.0.2.50")
     hops = [address(f"192.0.2.50:{port + 1}") for port in range(TCP_UNAVAILABLE_CACHE_SIZE + 1)]
     for hop in hops:
         large.mark_tcp_unavailable(hop, 0.0)

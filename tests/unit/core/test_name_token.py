@@ -4,9 +4,9 @@ import pytest
 
 from proxy.core.signing.encryption import decrypt_token, encrypt_token
 from proxy.core.signing.from_to_token import (
-    contact_with_host,
-    decode_from_to_token,
-    encode_from_to_token,
+    decrypt_header_values_from_route,
+    encrypt_header_values_for_route,
+    replace_host_in_contact,
 )
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.sip.uri import parse_uri
@@ -16,12 +16,17 @@ NAMES = [b"<sip:+49301111@example.com>", b'"Anonymous" <sip:anonymous@anonymous.
 
 
 def test_names_token_is_readable_only_with_secret():
-    token = encode_from_to_token(SIGNER, b"call", NAMES)
+    token = encrypt_header_values_for_route(SIGNER, b"call", NAMES)
     assert parse_uri(b"sip:192.0.2.100;lr" + token).param(b"names")
     assert b"49301111" not in token
-    assert decode_from_to_token(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
     assert (
-        decode_from_to_token(BranchAndRouteSigner(b"another one of sixteen"), b"call", token) == []
+        decrypt_header_values_from_route(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
+    )
+    assert (
+        decrypt_header_values_from_route(
+            BranchAndRouteSigner(b"another one of sixteen"), b"call", token
+        )
+        == []
     )
 
 
@@ -35,15 +40,15 @@ def test_token_cache_is_limited():
     signer = BranchAndRouteSigner(b"sixteen bytes or more")
     signer.decrypted_token_cache.update(dict.fromkeys(range(16_383)))
     for call_id, size in ((b"one", 16_384), (b"another", 1)):
-        encode_from_to_token(signer, call_id, NAMES)
+        encrypt_header_values_for_route(signer, call_id, NAMES)
         assert len(signer.decrypted_token_cache) == size
 
 
 def test_foreign_or_corrupt_token_yields_nothing():
-    token = encode_from_to_token(SIGNER, b"call", NAMES)
-    assert decode_from_to_token(SIGNER, b"another", token) == []
+    token = encrypt_header_values_for_route(SIGNER, b"call", NAMES)
+    assert decrypt_header_values_from_route(SIGNER, b"another", token) == []
     for other in (token[:-4] + b"AAAA", b"", b";names=", b";names=A", b";names=%%%%", token[:20]):
-        assert decode_from_to_token(SIGNER, b"call", other) == []
+        assert decrypt_header_values_from_route(SIGNER, b"call", other) == []
 
 
 @pytest.mark.parametrize(
@@ -59,4 +64,4 @@ def test_foreign_or_corrupt_token_yields_nothing():
     ],
 )
 def test_contact_host_is_replaced(contact, expected):
-    assert contact_with_host(contact, b"pbx.example") == expected
+    assert replace_host_in_contact(contact, b"pbx.example") == expected

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.core.privacy import credentials_realm, is_anonymous_uri
+from proxy.core.privacy import is_anonymous_uri, proxy_authorization_realm
 from proxy.features.gateways.failover import Gateways
 from proxy.sip.uri import parse_uri
 from tests.support.calls.bench import request, with_policy
@@ -184,7 +184,7 @@ def test_anonymous_uris_are_recognised(user: str) -> None:
 def test_anonymous_caller_realm_comes_from_first_parsable_credentials() -> None:
     digest = 'Digest username="a", realm="r", nonce="n", uri="sip:x", response="' + "0" * 32 + '"'
     lines = "|".join(f"Proxy-Authorization: {value}" for value in ("Bearer x", digest))
-    assert credentials_realm(request(headers=lines)) == b"r"
+    assert proxy_authorization_realm(request(headers=lines)) == b"r"
 
 
 def test_policy_may_remove_privacy_from_in_dialog_request(tmp_path: Path) -> None:

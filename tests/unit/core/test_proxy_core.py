@@ -34,7 +34,7 @@ def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
     node = world(tmp_path, *LISTENERS)
     node.worker.next_hop_resolver = raise_deeply_nested
     after = request("OPTIONS", uri="sip:example.com")
-    cookie = node.worker.branch_and_route_signer.route_cookie(
+    cookie = node.worker.branch_and_route_signer.sign_record_route(
         after.call_id, after.from_tag
     ).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
@@ -64,7 +64,7 @@ def test_notify_outside_call_is_record_routed(tmp_path, method, did, routes, mor
     node = world(tmp_path)
     message = request(method)
     names = message.call_id, message.from_tag, did.encode()
-    cookie = node.worker.branch_and_route_signer.route_cookie(*names).decode()
+    cookie = node.worker.branch_and_route_signer.sign_record_route(*names).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr{did and ';did=' + did};k={cookie}>{more}"
     sent = node.deliver(request(method, headers=route, to_tag="b").data, CALLER)
     assert len(sent[-1].message.values(RECORD_ROUTE)) == routes

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.core.proxy_request import make_request
-from proxy.core.stateless import forward_ack_by_default, forward_ack_fast, handle_unmatched_ack
+from proxy.core.stateless import forward_ack_fast, forward_ack_without_policy, handle_unmatched_ack
 from proxy.limits import counters
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
@@ -23,7 +23,7 @@ from workers.settings.storage import DialogSettings
 URI, BRANCH = b"sip:bob@192.0.2.2", b"z9hG4bK0123456789abcdef0123456789abcdef"
 ROUTE = "Route: <sip:192.0.2.100;lr>"
 LINES = [ROUTE, f"{ROUTE}, <sip:192.0.2.101;lr>", "X: 1", "Subject: a,b", "Expires: 5"]
-BY_DEFAULT = partial(forward_ack_by_default, False)
+BY_DEFAULT = partial(forward_ack_without_policy, False)
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,7 @@
 import pytest
 
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.setup_state import load_setup_state
+from proxy.features.dialog_tracking.setup_state import load_pending_invite_state
 from proxy.sip.header_ids import VIA
 from proxy.sip.headers import parse_via
 from workers.policy_kit import PolicyKit
@@ -62,5 +62,5 @@ def test_extended_deadline_is_stored_for_failover(tmp_path):
     tracker = worker.features[CallTracker].dialog_tracker
     caller_via = parse_via(invite.message.values(VIA)[1])
     dialog = tracker.find_dialog_created_by_invite(invite.message, caller_via.branch)
-    (branch,) = load_setup_state(dialog.encoded_record).branches
+    (branch,) = load_pending_invite_state(dialog.encoded_record).branches
     assert branch.ring_deadline_ms - started_ms == 35_000

@@ -6,13 +6,13 @@ import re
 
 import pytest
 
-from proxy.core.loop_detection import has_looped, spiral_count, via_branch_before_spiral
+from proxy.core.loop_detection import has_looped, original_via_branch_of_spiral, spiral_count
 from proxy.core.route import remove_own_routes
 from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
     CALLER_FLOW_TOKEN_PARAM,
+    build_edits_to_add_callee_flow_token,
     contact_with_address,
-    edits_adding_callee_flow_token,
     flow_token,
     nat_address_from_flow_tokens,
 )
@@ -32,7 +32,7 @@ OTHER_ROUTE = "<sip:192.0.2.60;lr>"
 
 
 def cookie_of(node: World, message: Message) -> str:
-    return node.worker.branch_and_route_signer.route_cookie(
+    return node.worker.branch_and_route_signer.sign_record_route(
         message.call_id, message.from_tag
     ).decode()
 
@@ -183,7 +183,7 @@ def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, expected):
         record.dialog_id_epoch = epoch
         return True
 
-    assert flow.world.worker.dialog_tracker.get_dialog(key).edit_record(take_over)
+    assert flow.world.worker.dialog_tracker.get_dialog(key).modify_record(take_over)
     (line,) = flow.run(['dialog bob INFO swap=";did=[^;>]+;k=[0-9a-f]+ -> "'])
     assert line.startswith(expected)
     (line,) = flow.run(['dialog bob INFO swap="Route: \\S+ -> Route: <sip:192.0.2.9;lr>"'])
@@ -266,16 +266,18 @@ def test_spirals_are_counted_and_first_branch_is_found(tmp_path):
     )
     assert spiral_count(first) == 0
     assert spiral_count(spiral) == 1
-    assert via_branch_before_spiral(spiral) == b"z9hG4bKa"
-    assert via_branch_before_spiral(first) == b""
+    assert original_via_branch_of_spiral(spiral) == b"z9hG4bKa"
+    assert original_via_branch_of_spiral(first) == b""
     spiral.init_forwarding_state(node.worker, spiral.message, BOB, 0)
     again = f"192.0.2.100:5060;branch={spiral.make_via_branch(TARGET, 0).decode()}"
     before = ("192.0.2.2;branch=z9hG4bKb", our_via, "192.0.2.1;branch=z9hG4bKa")
     third = forwarding_state_of(node, request(vias=("192.0.2.3;branch=z9hG4bKc", again, *before)))
-    assert (spiral_count(third), via_branch_before_spiral(third)) == (2, b"z9hG4bKa")
+    assert (spiral_count(third), original_via_branch_of_spiral(third)) == (2, b"z9hG4bKa")
     forged = f"192.0.2.100:5060;branch=z9hG4bK{'0' * 32}"
     forged_vias = ("192.0.2.2;branch=z9hG4bKb", forged, "192.0.2.1;branch=z9hG4bKa")
-    assert via_branch_before_spiral(forwarding_state_of(node, request(vias=forged_vias))) == b""
+    assert (
+        original_via_branch_of_spiral(forwarding_state_of(node, request(vias=forged_vias))) == b""
+    )
 
 
 # -- Flow tokens: signed by the proxy, and valid for one Contact in one call ----------------------
@@ -328,7 +330,7 @@ def test_flow_token_is_same_on_every_node():
 def test_callee_flow_token_is_added_to_response_once():
     route, reach = b"<sip:192.0.2.100:5060;lr", b"203.0.113.8:40001"
     answer = response(200, routes=b"Record-Route: %b;k=0123456789abcdef>\r\n" % route)
-    ((_, edited),) = edits_adding_callee_flow_token(SIGNER, route, answer, CONTACT, reach)
+    ((_, edited),) = build_edits_to_add_callee_flow_token(SIGNER, route, answer, CONTACT, reach)
     assert edited is not None
     assert (
         nat_address_from_flow_tokens(
@@ -337,13 +339,15 @@ def test_callee_flow_token_is_added_to_response_once():
         == reach
     )
     assert (
-        edits_adding_callee_flow_token(SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach)
+        build_edits_to_add_callee_flow_token(
+            SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach
+        )
         == ()
     )
-    assert edits_adding_callee_flow_token(SIGNER, route, answer, b"", reach) == ()
+    assert build_edits_to_add_callee_flow_token(SIGNER, route, answer, b"", reach) == ()
     for routes in (b"Record-Route: %b\r\n" % edited, b"Record-Route: %b>\r\n" % route, b""):
         assert (
-            edits_adding_callee_flow_token(
+            build_edits_to_add_callee_flow_token(
                 SIGNER, route, response(200, routes=routes), CONTACT, reach
             )
             == ()

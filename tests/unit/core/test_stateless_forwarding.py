@@ -79,7 +79,7 @@ def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(
     tmp_path, vias, headers, is_forwarded
 ):
     node = world(tmp_path)
-    cookie = node.worker.branch_and_route_signer.route_cookie(b"c1", b"a").decode()
+    cookie = node.worker.branch_and_route_signer.sign_record_route(b"c1", b"a").decode()
     route, via = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>", "192.0.2.1;branch=z9hG4bKb"
     assert node.deliver(request("ACK", headers=route, to_tag="b").data, CALLER)
     ack = request("ACK", headers=f"{route}|{headers}", vias=(via, *vias), to_tag="b")
@@ -89,7 +89,7 @@ def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(
 @pytest.mark.parametrize(("more", "listeners"), [(["[2001:db8::100]:5060"], [1]), ([], [])])
 def test_ack_to_cached_address_uses_listener_of_its_family(tmp_path, more, listeners):
     node = world(tmp_path, LISTENERS[0], *more)
-    cookie = node.worker.branch_and_route_signer.route_cookie(b"c1", b"a").decode()
+    cookie = node.worker.branch_and_route_signer.sign_record_route(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     ack = request("ACK", "sip:bob@[2001:db8::2]", route, to_tag="b").data
     assert [[datagram.listener for datagram in node.deliver(ack, CALLER)] for _ in range(2)] == [
@@ -118,7 +118,7 @@ def test_cancel_after_crash_has_right_branch_for_identical_contacts(tmp_path, pa
 
 def test_ack_for_local_response_is_absorbed(tmp_path):
     node = world(tmp_path)
-    cookie = node.worker.branch_and_route_signer.route_cookie(b"c1", b"a").decode()
+    cookie = node.worker.branch_and_route_signer.sign_record_route(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     tags = "b", node.worker.branch_and_route_signer.local_to_tag(request()).decode()
     sent = [node.deliver(request("ACK", headers=route, to_tag=tag).data, CALLER) for tag in tags]
@@ -271,7 +271,7 @@ def test_host_name_in_dialog_route_is_resolved_once(tmp_path):
     """No extra lookup checks whether the name is local."""
     node, queries = world(tmp_path), []
     node.worker.next_hop_resolver = lambda *arguments: queries.append(arguments[0])
-    cookie = node.worker.branch_and_route_signer.route_cookie(b"c1", b"a").decode()
+    cookie = node.worker.branch_and_route_signer.sign_record_route(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>, <sip:edge.example.org;lr>"
     node.deliver(request("BYE", headers=route, to_tag="b").data, CALLER)
     node.wait(10)

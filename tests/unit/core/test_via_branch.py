@@ -13,7 +13,7 @@ from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.core.signing.siphash import siphash
 from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.features.auth.nonce import DigestNonceIssuer
-from proxy.features.topology_hiding.b2bua_tags import external_tag
+from proxy.features.topology_hiding.b2bua_tags import encrypt_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
 from proxy.sip.message import Message, parse
 
@@ -119,7 +119,7 @@ def test_only_our_own_responses_are_recognised():
 
 def test_signed_fields_have_unambiguous_boundaries():
     signer = BranchAndRouteSigner(b"a secret of the cluster")
-    cookies = {signer.route_cookie(*texts) for texts in (
+    cookies = {signer.sign_record_route(*texts) for texts in (
         (b"c1", b"a"), (b"c", b"1a"), (b"c1a", b""), (b"c1", b"", b"a"), (b"c1", b"a", b"1"),
         (b"c1\0", b"a"), (b"c1", b"\0a"),
     )}  # fmt: skip
@@ -165,11 +165,11 @@ def signed_samples() -> dict[str, object]:
     return {
         "branch": branch_of(signer, invite()),
         "hashes": (loop, signer.target_hash(*target)),
-        "cookies": [signer.route_cookie(call, b"a", did) for did in (b"", b"0123456789")],
+        "cookies": [signer.sign_record_route(call, b"a", did) for did in (b"", b"0123456789")],
         "tags": [signer.local_to_tag(message) for message in (invite(), *others)],
         "own": signer.via_branch_for_own_request(b"BYE 1"),
         "nonce issued at": nonces.verified_issue_time_ms(RELEASED_NONCE, b"example.com", 3, HOST),
-        "twin": nonces.retransmission_hash(b"REGISTER sip:example.com", b"192.0.2.1:5060"),
+        "twin": nonces.hash_datagram_and_source(b"REGISTER sip:example.com", b"192.0.2.1:5060"),
         "flow": flow_token(
             signer, CALLEE_FLOW_TOKEN_PARAM, call, b"sip:bob@10.0.0.1:5070;x", reach
         ),
@@ -178,7 +178,7 @@ def signed_samples() -> dict[str, object]:
             signer, call, [b"SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKa;rport=1", b""], True
         ),
         "call": external_call_id(signer, b"PBX", call, b"a"),
-        "other side": external_tag(signer, hiding, DIRECTION_TO_CALLER, b"a"),
+        "other side": encrypt_tag(signer, hiding, DIRECTION_TO_CALLER, b"a"),
     }
 
 

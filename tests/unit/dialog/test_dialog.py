@@ -25,7 +25,7 @@ from proxy.dialog.deadlines import (
 )
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.placeholder import placeholder_dialog
+from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.record_checks import is_valid_dialog_record
@@ -41,12 +41,12 @@ from proxy.dialog.states import (
     DialogEvent,
     DialogState,
     EndReason,
-    flatten_transitions,
+    transition_table_as_bytes,
 )
 from proxy.dialog.store import COMMIT_RETRY_BATCH_SIZE, MAX_QUEUED_COMMIT_RETRIES, DialogStore
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
-from proxy.dialog.transitions import storable_sdp
+from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import PolicyAborted, TableFull, UnknownDialogProfile
 from proxy.features.dialog_tracking.early_legs import end_early_dialogs_of_callee
@@ -55,7 +55,7 @@ from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.layout import CACHE_LINE_BYTES, HEADER_BYTES
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import WALL_MS, in_dialog_request, invite, response
@@ -67,8 +67,8 @@ class TrackerPair:
 
     def __init__(self, directory: Path, **rules: Any) -> None:
         self.table = DialogTable.create(str(directory / "dialogs.table"), 100)
-        self.table.begin_dialog_id_epoch(WALL_MS // 1000)
-        self.members = ProfileTable.create(None, 100, 1_000)
+        self.table.reseed_dialog_id_generator(WALL_MS // 1000)
+        self.members = DialogProfileTable.create(None, 100, 1_000)
         self.slots = ProcessTable.create(None, 2, counter_ids.COUNTER_COUNT)
         self.one = self.tracker(0, **rules)
         self.other = self.tracker(1, **rules)
@@ -104,23 +104,28 @@ def trackers(tmp_path: Path) -> TrackerPair:
 def test_dialog_ids_are_never_reused(trackers, tmp_path):
     seen = set()
     for round_ in range(3):
-        trackers.table.begin_dialog_id_epoch(5)  # the clock was set back
+        trackers.table.reseed_dialog_id_generator(5)  # the clock was set back
         # other header fields must not overlap the ID fields
-        trackers.table.set_legacy_no_loss_until_time(WALL_MS)
+        trackers.table.write_integrity_timestamp_for_old_releases(WALL_MS)
         for tracker in (trackers.tracker(0), trackers.tracker(1)):
             seen |= {tracker.store.new_dialog_id() for _ in range(5_000)}
         assert len(seen) == 10_000 * (round_ + 1)
-    trackers.table.close(clean=True)
+    trackers.table.close(is_clean_shutdown=True)
     again = DialogTable.open_and_recover(str(tmp_path / "dialogs.table"))
-    epoch = again.dialog_id_epoch()
-    assert again.begin_dialog_id_epoch(5) == epoch + 1
-    assert again.begin_dialog_id_epoch(2**31) == 2**31, "a new file takes its epoch from the time"
+    epoch = again.dialog_id_generator_seed()
+    assert again.reseed_dialog_id_generator(5) == epoch + 1
+    assert again.reseed_dialog_id_generator(2**31) == 2**31, (
+        "a new file takes its epoch from the time"
+    )
     assert again.reserve_dialog_id_block() >= 30_000
 
 
 def test_dialog_id_consists_of_counter_epoch_and_node(trackers):
     """Each process allocates IDs from its own block of counter values."""
-    store, epoch = trackers.tracker(0, node_id=0xABCD).store, trackers.table.dialog_id_epoch()
+    store, epoch = (
+        trackers.tracker(0, node_id=0xABCD).store,
+        trackers.table.dialog_id_generator_seed(),
+    )
     assert store.new_dialog_id()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
     other_id = trackers.other.store.new_dialog_id()
     assert other_id[:8] not in {store.new_dialog_id()[:8] for _ in range(DIALOG_IDS_PER_BLOCK)}
@@ -142,7 +147,7 @@ def test_new_record_contains_all_initial_call_data(trackers):
     dialog = trackers.one.create(message, *fields, b"vip", later)
     record = dialog.record()
     caller = Leg(b"a", b"sip:a@192.0.2.1", b"", b"s:1", DialogState.UNCONFIRMED, sdp=b"v=0")
-    caller.real_address = b"192.0.2.9:1"
+    caller.nat_address = b"192.0.2.9:1"
     assert record == DialogRecord(
         dialog.key,
         node=1,
@@ -163,17 +168,17 @@ def test_new_record_contains_all_initial_call_data(trackers):
         caller_account=b"a@x",
         caller=caller,
     )
-    dialog.staged_extension_fields = {b"phrase": b"Gone"}
+    dialog.staged_optional_fields = {b"phrase": b"Gone"}
     dialog.on_answer(response(200, cseq=7), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.caller_account, record.rejection_phrase, dialog.staged_extension_fields) == (
+    assert (record.caller_account, record.rejection_phrase, dialog.staged_optional_fields) == (
         b"a@x",
         b"Gone",
         None,
     )
     assert trackers.create(2).record().sharing_tag == b"usual"
     assert record.timeout_at == record.next_check_at == WALL_MS // 1_000 + 20
-    dialog.update_extensions(lambda payload: {b"phrase": b"Back"})
+    dialog.update_optional_fields(lambda payload: {b"phrase": b"Back"})
     assert dialog.end(
         DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, dialog_layout.BYE_PENDING_FLAGS
     )
@@ -268,15 +273,15 @@ def test_session_timer_refreshes_at_half_interval_and_ends_before_expiry(seconds
 CHANGES: list[Callable[[Dialog], object]] = [
     lambda call: call.on_provisional(response(180, b"c"), b"s:2", b"d"),
     lambda call: call.on_answer(response(200), b"s:2", b"d"),
-    lambda call: call.on_ack(to_success=True),
+    lambda call: call.on_ack(is_for_2xx=True),
     lambda call: call.on_bye_response(2, 200),
     lambda call: call.on_in_dialog_request(in_dialog_request(b"INFO", 2)),
     lambda call: call.on_target_refresh(b"sip:new", b"", b"", b""),
     lambda call: call.store_rewritten_uris(b"sip:new", b"", b""),
     lambda call: call.on_failure(486),
     lambda call: call.extend_setup_deadline(),
-    lambda call: call.edit_record(lambda record: True),
-    lambda call: call.update_extensions(lambda payload: {b"phrase": b"No"}),
+    lambda call: call.modify_record(lambda record: True),
+    lambda call: call.update_optional_fields(lambda payload: {b"phrase": b"No"}),
     lambda call: call.set_variable(b"other", b""),
     lambda call: call.join_profile(b"caller", b"alice", 0),
     lambda call: call.leave_profile(b"all", b""),
@@ -447,7 +452,7 @@ def test_write_blocked_by_busy_lock_is_retried(trackers):
     )
     blocked(lambda: dialog.on_answer(response(202), *where))
     (leg,) = dialog.record().callees
-    assert (leg.socket, leg.destination, leg.contact, leg.real_address, leg.flags) == where
+    assert (leg.socket, leg.destination, leg.contact, leg.nat_address, leg.flags) == where
     assert (dialog.state, dialog.record().end_code) == (DialogState.CONFIRMED_NA, 202)
     matched = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
     store.next_commit_retry_at = 0.0
@@ -488,9 +493,7 @@ def test_ended_call_is_not_removed_while_lock_is_busy(tmp_path, replicated):
     assert call.on_failure(486)
     table, hash32 = trackers.table, trackers.table.hash_key(call.key)
     table.lock_stripe(hash32 & table.lock_stripe_mask)
-    is_gone = trackers.one.store.remove_ended_dialog(
-        call.key, call.commit_stamp, call.encoded_record
-    )
+    is_gone = trackers.one.store.remove_ended_dialog(call.key, call.cas_token, call.encoded_record)
     table.arena.unlock(table.stripe_lock_offset(hash32))
     assert (is_gone, trackers.count("sipherd:lock_timeouts")) == (False, 1)
 
@@ -498,7 +501,7 @@ def test_ended_call_is_not_removed_while_lock_is_busy(tmp_path, replicated):
 def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
     trackers = TrackerPair(tmp_path, replicated=True)
     store, call = trackers.other.store, trackers.one.create(invite(cseq=7), b"s:1")
-    waiting = partial(placeholder_dialog, store, b"call-1", b"a", b"b", False)
+    waiting = partial(make_placeholder_for_unreplicated_dialog, store, b"call-1", b"a", b"b", False)
     assert not waiting(b"other").on_bye_response(2, 200)
     assert waiting(call.did).on_bye_response(2, 200)
     (leg,) = trackers.one.get_dialog(call.key).record().callees
@@ -516,7 +519,9 @@ def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
 
 def test_bye_waits_30_seconds_for_replicated_record(trackers):
     store = trackers.one.store
-    assert not placeholder_dialog(store, b"call-1", b"a", b"b").on_bye_response(2, 200)
+    assert not make_placeholder_for_unreplicated_dialog(
+        store, b"call-1", b"a", b"b"
+    ).on_bye_response(2, 200)
     for after_ms, waiting in ((29_999, 1), (30_000, 0)):
         store.set_time(WALL_MS + after_ms)
         store.retry_failed_commits(after_ms)
@@ -526,7 +531,7 @@ def test_bye_waits_30_seconds_for_replicated_record(trackers):
 def test_evicted_callee_leg_is_not_recreated(trackers):
     call = trackers.confirmed()
     matched = trackers.other.match_dialog(in_dialog_request(b"INFO", 2))
-    assert call.edit_record(lambda record: not setattr(record.callees[0], "tag", b"c"))
+    assert call.modify_record(lambda record: not setattr(record.callees[0], "tag", b"c"))
     matched.on_in_dialog_request(in_dialog_request(b"INFO", 2))
     assert trackers.one.get_dialog(call.key).encoded_record == call.encoded_record
 
@@ -551,7 +556,7 @@ def test_oldest_deferred_changes_are_dropped_when_queue_is_full(trackers):
     for number in range(MAX_QUEUED_COMMIT_RETRIES + 1):
         (
             store.queue_commit_retry(partial(int, number)),
-            store.retry_until_replicated(partial(int, number)),
+            store.defer_change_until_dialog_arrives(partial(int, number)),
         )
     assert [
         (len(queue), queue[0]())
@@ -574,11 +579,11 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
         call = trackers.create(number)
         assert call.join_profile(b"caller", b"%d" % number, 0)
         if number % 2:  # its worker crashes before the call leaves the profile
-            assert call.edit_record(
+            assert call.modify_record(
                 lambda record: not setattr(record, "state", DialogState.DELETED)
             )
             assert store.remove_dialog_if_finished(call.key)
-    trackers.members.store_count_from_peer(
+    trackers.members.store_peer_dialog_count(
         b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000
     )
     store.set_time(WALL_MS + 6_000)
@@ -620,7 +625,7 @@ def test_full_table_is_not_counted_as_lock_timeout(trackers):
 
 def test_removed_record_rejects_changes(trackers):
     dialog = trackers.confirmed()
-    trackers.one.store.remove_record(dialog.key, dialog.commit_stamp)
+    trackers.one.store.remove_record(dialog.key, dialog.cas_token)
     assert not dialog.set_variable(b"a", b"b")
     assert not dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert not dialog.join_profile(b"all", b"", 0)
@@ -630,7 +635,7 @@ def test_removed_record_rejects_changes(trackers):
 
 def test_stale_dialog_handle_does_not_change_replacement_call(trackers):
     dialog = trackers.create()
-    trackers.one.store.remove_record(dialog.key, dialog.commit_stamp)
+    trackers.one.store.remove_record(dialog.key, dialog.cas_token)
     other = trackers.create()
     assert not dialog.set_variable(b"a", b"b")
     assert trackers.one.get_dialog(other.key).encoded_record == other.encoded_record
@@ -644,7 +649,7 @@ def test_target_refresh_updates_both_parties(trackers, from_tag, to):
     def targets() -> dict[bytes, tuple[bytes, bytes]]:
         record = matched.record()
         return {
-            side.tag: (side.contact, side.real_address) for side in (record.caller, *record.callees)
+            side.tag: (side.contact, side.nat_address) for side in (record.caller, *record.callees)
         }
 
     matched.on_target_refresh(b"sip:own", b"own:1", b"sip:other", b"other:1")
@@ -665,7 +670,7 @@ def test_dialog_is_found_from_either_direction(trackers):
     assert (leg.caller_cseq, leg.cseq) == (70_002, 70_007), "the highest CSeq of each side"
     assert trackers.other.match_dialog(in_dialog_request(b"INFO", 2, b"a", b"c")) is None
     assert trackers.other.match_dialog(in_dialog_request(b"INFO", 2, b"c", b"a")) is None
-    assert caller.edit_record(lambda record: not setattr(record.callees[0], "tag", b""))
+    assert caller.modify_record(lambda record: not setattr(record.callees[0], "tag", b""))
     assert trackers.other.match_dialog(invite()) is None, (
         "a request without a To tag does not match a callee without a tag"
     )
@@ -756,7 +761,7 @@ def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(trackers, ha
     )
     assert trackers.one.find_dialog_created_by_invite(response(180), b"z9hG4bKother") is None
     first = trackers.one.get_dialog(dialog.key)
-    assert trackers.one.store.remove_record(first.key, first.commit_stamp), (
+    assert trackers.one.store.remove_record(first.key, first.cas_token), (
         "the other dialog outlives this one"
     )
     (did,) = {dialog.did, other_dialog.did} - {first.did}
@@ -805,7 +810,7 @@ def test_each_response_updates_callee_address(trackers, source, expected):
         dialog_layout.LEG_FLAG_CALLEE_IS_EXTERNAL,
         caller_cseq=1,
     )
-    leg.destination, leg.real_address = b"192.0.2.2:5060", b"192.0.2.7:1"
+    leg.destination, leg.nat_address = b"192.0.2.2:5060", b"192.0.2.7:1"
     assert dialog.record().callees == [leg]
     record_routes = (
         b"Record-Route: <sip:p1;lr>\r\nRecord-Route: <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
@@ -813,7 +818,7 @@ def test_each_response_updates_callee_address(trackers, source, expected):
     reply = response(200, routes=record_routes % dialog.did)
     reply = parse(reply.data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
     dialog.on_answer(reply, *where, b"sip:there", source, dialog_layout.LEG_FLAG_STORE_SDP)
-    leg.contact, leg.route_set, leg.real_address = b"sip:there", b"<sip:p1;lr>", expected
+    leg.contact, leg.route_set, leg.nat_address = b"sip:there", b"<sip:p1;lr>", expected
     leg.flags, leg.sdp = leg.flags | dialog_layout.LEG_FLAG_STORE_SDP, b"v=0"
     leg.state, leg.answered_at_ms = DialogState.CONFIRMED_NA, WALL_MS
     assert dialog.record().callees == [leg]
@@ -837,16 +842,16 @@ MULTIPART_BODY = b"--x\r\nContent-Type: application/sdp\r\n\r\nv=0\r\n--x--\r\n"
 def test_stored_sdp_is_size_limited_and_extracted_from_multipart(kind, body, stored_bytes):
     lines = b"\r\nContent-Type: %b\r\nContent-Length: %d\r\n\r\n" % (kind, len(body))
     message = parse(response(200).data.replace(b"\r\n\r\n", lines) + body)
-    assert len(storable_sdp(message)) == stored_bytes
+    assert len(extract_sdp_to_store(message)) == stored_bytes
 
 
 def test_callee_that_declined_can_ring_again(trackers):
     dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    assert dialog.edit_record(
+    assert dialog.modify_record(
         partial(end_early_dialogs_of_callee, tag=b"b", phone=(b"", b""), now_ms=WALL_MS)
     )
-    assert not dialog.edit_record(
+    assert not dialog.modify_record(
         partial(end_early_dialogs_of_callee, tag=b"b", phone=(b"", b""), now_ms=WALL_MS + 1)
     )
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
@@ -890,7 +895,7 @@ def test_2xx_is_tracked_when_early_legs_exceed_limit(trackers):
     answer = response(200, b"b99", routes=routes)
     dialog.on_answer(answer, b"s:3", b"192.0.2.9:5060", b"", b"192.0.2.9:1")
     leg = Leg(b"b99", TARGET, b"<sip:p;lr>", b"s:3", DialogState.CONFIRMED_NA, caller_cseq=1)
-    leg.destination, leg.real_address, leg.answered_at_ms = (
+    leg.destination, leg.nat_address, leg.answered_at_ms = (
         b"192.0.2.9:5060",
         b"192.0.2.9:1",
         WALL_MS,
@@ -1055,11 +1060,11 @@ def test_dialogs_join_and_leave_profiles(trackers):
     )
     assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 3)]
     assert len(profiles.local_dialog_ids(b"all", b"")) == 5
-    trackers.members.store_count_from_peer(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
-    trackers.members.store_count_from_peer(b"callers\0bob", 2, 1, 1, 9, 0)
+    trackers.members.store_peer_dialog_count(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
+    trackers.members.store_peer_dialog_count(b"callers\0bob", 2, 1, 1, 9, 0)
     assert profiles.count_dialogs(b"caller", None, 0) == 7
     assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 3), (b"bob", 4)]
-    trackers.members.store_count_from_peer(b"caller\0bob", 2, 1, 0, 9, 0)
+    trackers.members.store_peer_dialog_count(b"caller\0bob", 2, 1, 0, 9, 0)
     assert dialogs[0].leave_profile(b"caller", b"alice")
     assert not dialogs[0].leave_profile(b"caller", b"alice")
     assert is_valid_dialog_record(dialogs[0].encoded_record), "peers accept the record"
@@ -1179,7 +1184,7 @@ def test_expired_dialog_lifetime_is_counted(trackers):
 @pytest.mark.parametrize("plan", [b"", TransferState(b"calling").encode()])
 def test_sweep_leaves_timed_out_local_call_to_its_transfer_plan_if_any(trackers, plan):
     call = trackers.one.create(invite(), b"s:1", dialog_layout.FLAG_HAS_BRIDGE_STATE)
-    assert call.edit_record(lambda record: not setattr(record, "transfer_state", plan))
+    assert call.modify_record(lambda record: not setattr(record, "transfer_state", plan))
     trackers.other.store.set_time(WALL_MS + 400_000)
     assert DialogSweep(trackers.other).process_due_dialogs() == 1
     assert trackers.one.get_dialog(call.key).is_live == bool(plan)
@@ -1190,7 +1195,7 @@ def test_sweep_removes_profile_members_without_dialog(trackers):
     for dialog in (live, lost):
         assert dialog.join_profile(b"all", b"", 0)
     # its worker crashed before leaving the profile
-    trackers.one.store.remove_record(lost.key, lost.commit_stamp)
+    trackers.one.store.remove_record(lost.key, lost.cas_token)
     ended = trackers.create(3)
     assert ended.on_failure(486)
     hash32 = trackers.table.hash_key(ended.key)
@@ -1264,7 +1269,7 @@ def test_tombstone_version_exceeds_version_written_by_fast_clock(tmp_path):
     ahead = dialog.record()
     ahead.version += 1 << 40
     assert table.commit(
-        dialog.key, dialog.commit_stamp, encode_dialog_record(ahead), ahead.next_check_at, 0
+        dialog.key, dialog.cas_token, encode_dialog_record(ahead), ahead.next_check_at, 0
     )
     assert trackers.other.store.remove_dialog_if_finished(dialog.key)
     left = trackers.one.get_dialog(dialog.key)
@@ -1328,7 +1333,7 @@ def test_gauges_track_dialog_states(trackers):
 def test_state_table_lists_every_state_and_event(state):
     assert set(DIALOG_TRANSITIONS[state]) == set(DialogEvent)
     for event, to in DIALOG_TRANSITIONS[state].items():
-        assert flatten_transitions()[state * DIALOG_EVENT_COUNT + event] == (to or 0)
+        assert transition_table_as_bytes()[state * DIALOG_EVENT_COUNT + event] == (to or 0)
 
 
 @pytest.mark.parametrize(
@@ -1582,7 +1587,7 @@ def test_requested_termination_is_due_immediately_in_any_state():
 
 def test_2xx_does_not_change_reason_of_requested_termination(trackers):
     dialog = trackers.create()
-    assert dialog.edit_record(partial(mark_for_termination, now=T0))
+    assert dialog.modify_record(partial(mark_for_termination, now=T0))
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert (record.end_reason, record.next_check_at) == (EndReason.MI_TERMINATION, WALL_MS // 1_000)

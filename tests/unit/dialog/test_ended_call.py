@@ -7,14 +7,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.ended_call import call_history_event, encode_call_event, user_at_host
+from proxy.dialog.ended_call import build_call_history_entry, encode_call_event, user_at_host
 from proxy.dialog.layout import FLAG_CALLER_ANONYMOUS
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import (
     MAX_BYTES_PER_TEXT_FIELD,
+    CallAndRegistrationHistory,
     EventCategory,
     EventKind,
-    History,
     HistoryEvent,
 )
 from proxy.shm.history_codec import add_answered_call_to_history
@@ -42,7 +42,7 @@ def test_answered_call_is_stored_once_and_found_by_each_key(
     record.ended_ms = record.answered_ms + talked_ms
     record.from_uri, record.to_uri, record.source, record.state = caller, callee, source, 5
     record.gateways_tried = b"south"
-    history = History.create(None, MIN_FILE_BYTES)
+    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     body = encode_call_event(record.key, encode_dialog_record(record), 7)
     parties = user_at_host(caller), user_at_host(callee), source, call_id[:MAX_BYTES_PER_TEXT_FIELD]
     duration_ms = min(max(talked_ms, 0), 0xFFFF_FFFF)
@@ -71,12 +71,12 @@ def test_event_names_rejecting_party_unless_call_was_answered():
     )
     texts = b"a@x", b"b@x", b"192.0.2.1:5060", b"c", b"policy", b"No", b"one two", b"+49"
     event = HistoryEvent(EventKind.CALL, 1_000, *texts, 480, account=b"c@x", transferred_by=b"t@x")
-    assert call_history_event(record) == event
+    assert build_call_history_entry(record) == event
     record.answered_ms = 4_000
     event = event._replace(rejected_by=b"", phrase=b"", code=200, duration_ms=5_000)
-    assert call_history_event(record) == event
+    assert build_call_history_entry(record) == event
     record.flags = FLAG_CALLER_ANONYMOUS
-    assert call_history_event(record) == event._replace(user=b"c@x", account=b"")
+    assert build_call_history_entry(record) == event._replace(user=b"c@x", account=b"")
 
 
 @pytest.mark.parametrize(

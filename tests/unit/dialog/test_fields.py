@@ -1,4 +1,4 @@
-"""Tests for reading and writing extension fields in an encoded dialog record."""
+"""Tests for reading and writing optional fields in an encoded dialog record."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from proxy.dialog.decoded import (
     decode_dialog_record,
     encode_dialog_record,
 )
-from proxy.dialog.fields import copy_with_extension_field, read_extension_field_value
-from proxy.dialog.record import copy_with_dialog_string
+from proxy.dialog.fields import copy_with_optional_field, read_optional_field_value
+from proxy.dialog.record import replace_dialog_field
 from proxy.dialog.replica_merge import make_dialog_tombstone
 from proxy.errors import CorruptRecord
 from tests.support.calls.call_messages import invite, response
@@ -27,7 +27,7 @@ CHANGES = st.tuples(st.sampled_from([b"media", b"hidden", b"number"]), st.binary
 
 
 def full_record() -> DialogRecord:
-    """Return a record with strings before and after its extension fields."""
+    """Return a record with strings before and after its optional fields."""
     callees = [Leg(b"one", b"sip:b@192.0.2.2"), Leg(b"two", route_set=b"<sip:p;lr>")]
     return DialogRecord(KEY, from_uri=b"sip:a@x", variables={b"price": b"3"}, callees=callees)
 
@@ -37,53 +37,53 @@ def test_changes_in_place_equal_changes_of_the_decoded_record(changes):
     payload = encode_dialog_record(full_record())
     expected = decode_dialog_record(KEY, payload)
     for name, value in changes:
-        payload = copy_with_extension_field(payload, name, value)
+        payload = copy_with_optional_field(payload, name, value)
         expected = replace(expected, **{DIALOG_LAYOUT.attribute_by_stored_key[name]: value})
-        assert read_extension_field_value(payload, name) == value
+        assert read_optional_field_value(payload, name) == value
         assert decode_dialog_record(KEY, payload) == expected
 
 
 def test_unchanged_fields_return_the_same_object():
-    payload = copy_with_extension_field(encode_dialog_record(full_record()), b"number", b"+4930")
-    assert copy_with_extension_field(payload, b"number", b"+4930") is payload
-    assert copy_with_extension_field(payload, b"absent", b"") is payload
+    payload = copy_with_optional_field(encode_dialog_record(full_record()), b"number", b"+4930")
+    assert copy_with_optional_field(payload, b"number", b"+4930") is payload
+    assert copy_with_optional_field(payload, b"absent", b"") is payload
 
 
 def test_tombstone_with_a_length_but_no_data_has_no_fields():
     tombstone = make_dialog_tombstone(encode_dialog_record(full_record()))
-    tombstone[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSION_FIELDS_INDEX] = 11
-    assert read_extension_field_value(bytes(tombstone), b"media") == b""
+    tombstone[layout.STRING_LENGTHS_OFFSET + 2 * layout.OPTIONAL_FIELDS_INDEX] = 11
+    assert read_optional_field_value(bytes(tombstone), b"media") == b""
 
 
 def test_truncated_list_and_oversized_value_are_rejected():
     with pytest.raises(CorruptRecord):
-        read_extension_field_value(
-            copy_with_dialog_string(
-                encode_dialog_record(full_record()), layout.EXTENSION_FIELDS_INDEX, b"no"
+        read_optional_field_value(
+            replace_dialog_field(
+                encode_dialog_record(full_record()), layout.OPTIONAL_FIELDS_INDEX, b"no"
             ),
             b"media",
         )
     with pytest.raises(CorruptRecord):
-        copy_with_extension_field(encode_dialog_record(full_record()), b"media", bytes(0xFFFF))
+        copy_with_optional_field(encode_dialog_record(full_record()), b"media", bytes(0xFFFF))
 
 
 def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):
     node = Node(tmp_path, 1)
     dialog = node.tracker.create(invite(), b"s:1")
-    node.dialog().set_extension(b"media", b"relay")
-    dialog.set_extension(b"branches", b"two")
+    node.dialog().set_optional_field(b"media", b"relay")
+    dialog.set_optional_field(b"branches", b"two")
     assert dialog.edit_encoded_record(
-        lambda payload: copy_with_extension_field(payload, b"number", b"1")
+        lambda payload: copy_with_optional_field(payload, b"number", b"1")
     )
     assert not dialog.edit_encoded_record(lambda payload: payload)
-    assert dialog.extension(b"branches") == b"two"
-    dialog.stage_extension_field(b"branches", b"")
+    assert dialog.get_optional_field(b"branches") == b"two"
+    dialog.queue_optional_field_for_next_write(b"branches", b"")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert (
         record.media_relay_state,
         record.outgoing_called_number,
-        record.unknown_extension_fields,
+        record.unknown_optional_fields,
     ) == (
         b"relay",
         b"1",

@@ -9,9 +9,9 @@ import pytest
 from proxy.dialog import layout
 from proxy.dialog.bridge import (
     ParkingState,
-    adjust_cseq_shift_for_new_peer,
-    from_and_to_values,
-    is_leg_answered_by_server,
+    adjust_cseq_offset_after_transfer,
+    build_from_and_to_headers,
+    is_leg_answered_locally,
     last_received_cseq,
     last_sent_cseq,
 )
@@ -25,7 +25,7 @@ from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
     HeadersAndBody,
     build_in_dialog_request,
-    routing_to_party,
+    in_dialog_destination_of,
 )
 from proxy.dialog.record import dialog_key
 from proxy.dialog.record_checks import is_valid_dialog_record
@@ -52,7 +52,7 @@ def call(**callee: bytes) -> DialogRecord:
 
 def build_request(record: DialogRecord, to_caller: bool, method: str, **content: bytes) -> Message:
     callee = record.callees[0]
-    routing = routing_to_party(record.caller if to_caller else callee)
+    routing = in_dialog_destination_of(record.caller if to_caller else callee)
     return parse(
         build_in_dialog_request(
             record, callee, to_caller, method, 17, routing, VIA, HeadersAndBody(**content)
@@ -113,7 +113,7 @@ def test_contact_in_topology_hidden_call_identifies_other_party(to_caller, user,
 def test_loose_routing_keeps_remote_target_as_request_uri():
     routes = [b"<sip:p%d.example.net;lr>" % number for number in (1, 2, 3)]
     record = call(route_set=b", ".join(routes))
-    assert routing_to_party(record.callees[0]).next_hop == b"sip:p1.example.net;lr"
+    assert in_dialog_destination_of(record.callees[0]).next_hop == b"sip:p1.example.net;lr"
     bye = build_request(record, False, "BYE")
     assert bye.request_uri == b"sip:bob@192.0.2.2"
     assert bye.values(ROUTE) == routes
@@ -121,7 +121,7 @@ def test_loose_routing_keeps_remote_target_as_request_uri():
 
 def test_strict_router_becomes_request_uri():
     record = call(route_set=b"<sip:p1.example.net>,<sip:p2.example.net;lr>", socket=b"s:2")
-    routing = routing_to_party(record.callees[0])
+    routing = in_dialog_destination_of(record.callees[0])
     assert (routing.next_hop, routing.socket) == (b"sip:p1.example.net", b"s:2")
     bye = build_request(record, False, "BYE")
     assert bye.request_uri == b"sip:p1.example.net"
@@ -130,7 +130,7 @@ def test_strict_router_becomes_request_uri():
 
 def test_party_without_contact_is_unreachable():
     with pytest.raises(BadMessage):
-        routing_to_party(call(contact=b"").callees[0])
+        in_dialog_destination_of(call(contact=b"").callees[0])
     assert not build_request(call(contact=b""), True, "OPTIONS").has(CONTACT), (
         "the request has no Contact either"
     )
@@ -140,7 +140,7 @@ def test_external_music_server_of_parked_call_is_an_ordinary_callee():
     record = call()
     for tag, is_ours in ((b"b-tag", True), (b"", False)):
         record.parking_state = ParkingState(tag, b"71@x").encode()
-        assert is_leg_answered_by_server(record, record.callees[0]) == is_ours
+        assert is_leg_answered_locally(record, record.callees[0]) == is_ours
 
 
 def test_rfc2543_party_has_no_tag():
@@ -291,7 +291,7 @@ def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, 
     )
     assert (last_received_cseq(leg, True), last_received_cseq(leg, False)) == (2, 3)
     assert last_sent_cseq(leg, to_caller) == last_received_cseq(leg, not to_caller)
-    adjust_cseq_shift_for_new_peer(leg, to_caller, last, since)
+    adjust_cseq_offset_after_transfer(leg, to_caller, last, since)
     payload = encode_dialog_record(DialogRecord(KEY, callees=[leg]))
     assert [forwarded_cseq(payload, LEG_AT, to_caller, since + n) for n in (0, 1)] == [since, 10]
     assert last_sent_cseq(leg, to_caller) == 9
@@ -309,11 +309,11 @@ def test_each_party_sees_from_and_to_of_its_own_invite():
     record = call()
     record.mangled_from_uri, record.mangled_to_uri = b"sip:x@y", b"sip:z@y"
     callee = record.callees[0]
-    assert from_and_to_values(record, callee, False) == (
+    assert build_from_and_to_headers(record, callee, False) == (
         b"<sip:x@y>;tag=a-tag",
         b"<sip:z@y>;tag=b-tag",
     )
-    assert from_and_to_values(record, callee, True) == (
+    assert build_from_and_to_headers(record, callee, True) == (
         b"<sip:bob@example.com>;tag=b-tag",
         b"<sip:alice@example.com>;tag=a-tag",
     )

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.nat import (
-    caller_real_address,
+    caller_nat_address,
     is_private_address,
-    real_address_for_contact,
-    sender_real_address,
+    nat_address_for_contact,
+    sender_nat_address,
 )
 from tests.support.calls.bench import request
 from tests.support.calls.world import address
@@ -51,7 +51,7 @@ CONNECTED = f"{PUBLIC};transport=tcp;flow=7"
     ],
 )
 def test_reachable_address_of_contact(contact, previous, seen, expected):
-    assert real_address_for_contact(contact, previous, address(seen)) == expected.encode()
+    assert nat_address_for_contact(contact, previous, address(seen)) == expected.encode()
 
 
 @pytest.mark.parametrize(
@@ -76,14 +76,14 @@ def test_reachable_address_of_contact(contact, previous, seen, expected):
 )
 def test_nat_of_sender_is_detected_from_via(seen, vias, contact, expected):
     message = request(vias=tuple(vias.split()), headers=f"Contact: <sip:a@{contact}>")
-    real_address = sender_real_address(f"sip:a@{contact}".encode(), message, address(seen))
-    assert real_address == caller_real_address(message, address(seen)) == expected.encode()
+    nat_address = sender_nat_address(f"sip:a@{contact}".encode(), message, address(seen))
+    assert nat_address == caller_nat_address(message, address(seen)) == expected.encode()
 
 
 @pytest.mark.parametrize("headers", ["", "Record-Route: <sip:p;lr>|Contact: <sip:a@192.168.1.7>"])
 def test_caller_nat_detection_needs_contact_and_no_record_route(headers):
     message = request(vias=("192.168.1.7",), headers=headers)
-    assert caller_real_address(message, address(PUBLIC)) == b""
+    assert caller_nat_address(message, address(PUBLIC)) == b""
 
 
 def test_private_address_ranges():

@@ -15,28 +15,28 @@ from proxy.dialog.decoded import (
     DialogRecord,
     DialogRecordLayout,
     Leg,
-    declare_extension_field,
+    declare_optional_field,
     decode_dialog_record,
     encode_dialog_record,
 )
 from proxy.dialog.record import (
     copy_with_added_leg,
-    copy_with_dialog_string,
-    copy_with_leg_string,
-    dialog_counter_increment,
     dialog_key,
     find_leg_offset,
     format_dialog_id,
     is_record_well_formed,
     new_dialog_record,
+    packed_early_and_active_count,
     read_dialog_string,
-    read_leg_string,
+    read_leg_field,
+    replace_dialog_field,
+    replace_leg_field,
 )
 from proxy.dialog.record_checks import is_valid_dialog_record
 from proxy.dialog.replica_merge import DialogCodec, make_dialog_tombstone
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
-from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
+from proxy.shm.named_values import decode_pairs, encode_pairs, find_value_by_name
 
 KEY = dialog_key(b"a84b4c76e66710@pc33.example.com", b"1928301774")
 
@@ -129,7 +129,7 @@ def test_legs_are_added_and_found():
     for number in range(5):
         at = find_leg_offset(payload, b"tag%d" % number)
         assert at == layout.RECORD_HEADER_BYTES + number * layout.LEG_HEADER_BYTES
-        assert read_leg_string(payload, at, layout.LEG_TAG_INDEX) == b"tag%d" % number
+        assert read_leg_field(payload, at, layout.LEG_TAG_INDEX) == b"tag%d" % number
     assert find_leg_offset(payload, b"tag") == find_leg_offset(payload, b"tag55") == -1
     assert read_dialog_string(payload, layout.TO_URI_INDEX) == b"to"
 
@@ -148,8 +148,8 @@ def test_record_may_exceed_64_kib():
     leg = find_leg_offset(payload, b"last")
     assert leg == layout.RECORD_HEADER_BYTES + 15 * layout.LEG_HEADER_BYTES
     record.to_uri, last.contact = b"sip:x", b"sip:y"
-    payload = copy_with_dialog_string(payload, layout.TO_URI_INDEX, b"sip:x")
-    payload = copy_with_leg_string(payload, leg, layout.LEG_CONTACT_INDEX, b"sip:y")
+    payload = replace_dialog_field(payload, layout.TO_URI_INDEX, b"sip:x")
+    payload = replace_leg_field(payload, leg, layout.LEG_CONTACT_INDEX, b"sip:y")
     assert (payload, decode_dialog_record(KEY, payload)) == (encode_dialog_record(record), record)
     assert is_valid_dialog_record(payload)
     last.contact = b"sip:\n"
@@ -182,7 +182,7 @@ def test_any_string_field_can_be_replaced_in_payload():
         if record.callees and rng.random() < 0.6:
             leg_index = rng.randrange(len(record.callees))
             field, name = rng.choice(((1, "contact"), (2, "route_set"), (3, "socket")))
-            payload = copy_with_leg_string(
+            payload = replace_leg_field(
                 payload,
                 layout.RECORD_HEADER_BYTES + leg_index * layout.LEG_HEADER_BYTES,
                 field,
@@ -191,7 +191,7 @@ def test_any_string_field_can_be_replaced_in_payload():
             setattr(record.callees[leg_index], name, value)
         else:
             field, name = rng.choice(((0, "from_uri"), (1, "to_uri"), (5, "sharing_tag")))
-            payload = copy_with_dialog_string(payload, field, value)
+            payload = replace_dialog_field(payload, field, value)
             setattr(record, name, value)
         assert decode_dialog_record(KEY, payload) == record
 
@@ -200,51 +200,51 @@ def test_any_string_field_can_be_replaced_in_payload():
 class NextLeg(Leg):
     """A `Leg` with an extra field, as a future version might define it."""
 
-    colour: bytes = declare_extension_field(b"colour")
+    colour: bytes = declare_optional_field(b"colour")
 
 
-def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
+def test_optional_field_is_preserved_by_versions_that_do_not_know_it():
     form = DialogRecordLayout(NextLeg, layout.LEG_STRING_FIELD_COUNT)
     texts = form.encode_fields(bytearray(layout.LEG_HEADER_BYTES), NextLeg(b"bob", colour=b"red"))
     record = full_record()
-    record.callees = [Leg(b"bob", unknown_extension_fields=decode_pairs(texts[-1]))]
-    record.unknown_extension_fields = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
+    record.callees = [Leg(b"bob", unknown_optional_fields=decode_pairs(texts[-1]))]
+    record.unknown_optional_fields = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
     payload = copy_with_added_leg(
         encode_dialog_record(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b""
     )
-    payload = copy_with_dialog_string(
-        copy_with_dialog_string(payload, layout.TO_URI_INDEX, b"x" * 99),
+    payload = replace_dialog_field(
+        replace_dialog_field(payload, layout.TO_URI_INDEX, b"x" * 99),
         layout.CALLER_SDP_INDEX,
         b"",
     )
     assert is_valid_dialog_record(payload)
     dialog_record = decode_dialog_record(KEY, payload)
-    assert dialog_record.unknown_extension_fields == record.unknown_extension_fields
-    assert [leg.unknown_extension_fields for leg in dialog_record.callees] == [
+    assert dialog_record.unknown_optional_fields == record.unknown_optional_fields
+    assert [leg.unknown_optional_fields for leg in dialog_record.callees] == [
         [(b"colour", b"red")],
         [],
     ]
     assert decode_dialog_record(KEY, encode_dialog_record(dialog_record)) == dialog_record
     read = form.decode_fields(
         bytes(layout.LEG_HEADER_BYTES),
-        lambda at: read_leg_string(payload, layout.RECORD_HEADER_BYTES, at),
+        lambda at: read_leg_field(payload, layout.RECORD_HEADER_BYTES, at),
     )
     assert NextLeg(**read).colour == b"red"
     for encoded in (payload, encode_dialog_record(DialogRecord(KEY))):
         assert not is_valid_dialog_record(
-            copy_with_dialog_string(encoded, layout.EXTENSION_FIELDS_INDEX, b"no list")
+            replace_dialog_field(encoded, layout.OPTIONAL_FIELDS_INDEX, b"no list")
         )
 
 
 def test_tombstone_written_by_0_1_0_is_read_as_ended():
     record = full_record()
-    record.state, record.unknown_extension_fields = 5, [(b"media", b"v=0")]
+    record.state, record.unknown_optional_fields = 5, [(b"media", b"v=0")]
     left = make_dialog_tombstone(encode_dialog_record(record))
     # that version does not know this length
-    left[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSION_FIELDS_INDEX] = 11
+    left[layout.STRING_LENGTHS_OFFSET + 2 * layout.OPTIONAL_FIELDS_INDEX] = 11
     assert DialogCodec().is_valid_body(bytes(left))
-    assert decode_dialog_record(KEY, bytes(left)).unknown_extension_fields == []
-    assert read_dialog_string(bytes(left), layout.EXTENSION_FIELDS_INDEX) == b""
+    assert decode_dialog_record(KEY, bytes(left)).unknown_optional_fields == []
+    assert read_dialog_string(bytes(left), layout.OPTIONAL_FIELDS_INDEX) == b""
 
 
 def test_corruption_is_detected():
@@ -280,13 +280,13 @@ def test_legs_with_overlapping_strings_are_rejected():
 def test_oversized_fields_are_rejected():
     payload, long = encode_dialog_record(full_record()), b"x" * 0x10000
     for field in (layout.FROM_URI_INDEX, layout.TO_URI_INDEX):
-        grown = copy_with_dialog_string(payload, field, long[1:])
+        grown = replace_dialog_field(payload, field, long[1:])
         assert (read_dialog_string(grown, field), decode_dialog_record(KEY, grown).callees) == (
             long[1:],
             full_record().callees,
         )
         with pytest.raises(CorruptRecord, match="longer than 65535"):
-            copy_with_dialog_string(payload, field, long)
+            replace_dialog_field(payload, field, long)
     assert (
         decode_dialog_record(KEY, encode_dialog_record(DialogRecord(KEY, to_uri=long[1:]))).to_uri
         == long[1:]
@@ -306,12 +306,12 @@ def test_oversized_fields_are_rejected():
 def test_name_value_list_encoding():
     pairs = [(b"a", b"1"), (b"", b""), (b"b" * 255, b"\0" * 0xFFFF)]
     assert decode_pairs(encode_pairs(pairs)) == pairs
-    assert [find_pair_value(encode_pairs(pairs), name) for name, _ in pairs] == [
+    assert [find_value_by_name(encode_pairs(pairs), name) for name, _ in pairs] == [
         value for _, value in pairs
     ]
-    assert find_pair_value(encode_pairs(pairs), b"c") is None
+    assert find_value_by_name(encode_pairs(pairs), b"c") is None
     for size in range(1, 7):
-        for read in (decode_pairs, partial(find_pair_value, name=b"ab")):
+        for read in (decode_pairs, partial(find_value_by_name, name=b"ab")):
             with pytest.raises(CorruptRecord):
                 read(encode_pairs([(b"ab", b"cd")])[:size])
     with pytest.raises(CorruptRecord):
@@ -335,7 +335,7 @@ def test_peers_accept_record_with_maximum_length_names():
 
 
 def test_gauge_units_per_dialog_state():
-    assert [dialog_counter_increment(state) for state in range(1, 6)] == [
+    assert [packed_early_and_active_count(state) for state in range(1, 6)] == [
         0,
         1,
         1 << 16,

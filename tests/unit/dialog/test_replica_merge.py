@@ -22,7 +22,7 @@ from proxy.dialog.record_checks import is_valid_dialog_entry, is_valid_dialog_ke
 from proxy.dialog.replica_merge import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.store import DialogStore, is_dialog_long_overdue
+from proxy.dialog.store import DialogStore, is_dialog_abandoned
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import bounds
@@ -30,7 +30,7 @@ from proxy.limits import counters as counter_ids
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.little_endian import put_u32
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import merge_peer_record
@@ -125,10 +125,10 @@ def test_merge_is_idempotent(a, b):
 
 @given(BODIES, BODIES)
 def test_different_records_have_different_fingerprints(a, b):
-    assert (
-        CODEC.live_and_tombstone_fingerprints(a) == CODEC.live_and_tombstone_fingerprints(b)
-    ) == (a == b)
-    live, dead = CODEC.live_and_tombstone_fingerprints(a)
+    assert (CODEC.data_and_tombstone_checksums(a) == CODEC.data_and_tombstone_checksums(b)) == (
+        a == b
+    )
+    live, dead = CODEC.data_and_tombstone_checksums(a)
     is_over = decode_dialog_record(KEY, a).state == DialogState.DELETED
     assert (live == 0, dead == 0) == (is_over, not is_over)
 
@@ -266,7 +266,7 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
         dialog = tracker.create(invite(), b"s:1")
         dialogs.append((dialog.did, dialog.encoded_record))
         # not yet replicated to the other node
-        nodes.table.commit(dialog.key, dialog.commit_stamp, None, 0, 0)
+        nodes.table.commit(dialog.key, dialog.cas_token, None, 0, 0)
     (did, first), (same, later) = dialogs
     assert did == same
     assert first != later
@@ -331,7 +331,7 @@ def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
         DialogState.EARLY,
         layout.LEG_FLAG_BYE_SEEN,
         destination=b"d:1",
-        real_address=b"r:1",
+        nat_address=b"r:1",
     )
     ringing = [Leg(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
     early = partial(body, state=DialogState.EARLY, answered_ms=0)
@@ -436,7 +436,7 @@ def leg_with(**more: Any) -> bytes:
         corrupt_body(
             layout.RECORD_HEADER_BYTES
             + layout.LEG_STRING_LENGTHS_OFFSET
-            + 2 * layout.LEG_EXTENSION_FIELDS_INDEX,
+            + 2 * layout.LEG_OPTIONAL_FIELDS_INDEX,
             9_999,
         ),
         # overlaps the strings of other fields
@@ -486,7 +486,7 @@ def test_record_with_maximum_values_is_accepted():
         callees=[replace(leg, **times)] * 16,
     )
     assert CODEC.is_valid_body(largest)
-    assert not is_dialog_long_overdue(body(timeout_at=0), 2**31), (
+    assert not is_dialog_abandoned(body(timeout_at=0), 2**31), (
         "a dialog without a timeout is never overdue"
     )
 
@@ -509,8 +509,8 @@ def test_unterminated_lists_are_rejected():
         assert not CODEC.is_valid_body(bytes(hostile))
 
 
-def test_leg_overlapping_extension_fields_of_another_is_rejected():
-    first = Leg(b"x", unknown_extension_fields=[(b"colour", b"red")])
+def test_leg_overlapping_optional_fields_of_another_is_rejected():
+    first = Leg(b"x", unknown_optional_fields=[(b"colour", b"red")])
     whole = bytearray(body(callees=[first, Leg(b"to")]))
     assert CODEC.is_valid_body(bytes(whole))
     whole[layout.RECORD_HEADER_BYTES + layout.LEG_HEADER_BYTES + layout.LEG_STRINGS_OFFSET] -= 1
@@ -553,8 +553,8 @@ class TwoNodes:
 
     def __init__(self, directory: Path, tag: str = "") -> None:
         self.table = DialogTable.create(str(directory / "dialogs.table"), 100)
-        self.table.begin_dialog_id_epoch(WALL_MS // 1000)
-        self.members = ProfileTable.create(None, 100, 1_000)
+        self.table.reseed_dialog_id_generator(WALL_MS // 1000)
+        self.members = DialogProfileTable.create(None, 100, 1_000)
         self.slots = ProcessTable.create(None, 2, counter_ids.COUNTER_COUNT)
         self.pages = [SharedClusterState.create(None, node, ("vip",)) for node in (1, 2)]
         self.one, self.two = (self.tracker(page, tag) for page in self.pages)
@@ -573,7 +573,7 @@ class TwoNodes:
 
     def call(self, tag: bytes = b"") -> Dialog:
         """Create an answered call on node 1."""
-        dialog = self.one.create(invite(), b"s:1", tag=tag)
+        dialog = self.one.create(invite(), b"s:1", sharing_tag=tag)
         dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
         return dialog
 
@@ -608,23 +608,23 @@ def test_standalone_node_is_responsible_for_all_calls(tmp_path):
         HybridClock(),
         store.counters,
     )
-    assert standalone.is_responsible_for(nodes.call().encoded_record)
-    assert standalone.is_responsible_for(nodes.call(b"vip").encoded_record)
+    assert standalone.is_owned_by_this_node(nodes.call().encoded_record)
+    assert standalone.is_owned_by_this_node(nodes.call(b"vip").encoded_record)
 
 
 def test_last_writer_is_responsible_for_untagged_call(untagged):
     call, stores = untagged.call(), (untagged.one.store, untagged.two.store)
-    assert [store.is_responsible_for(call.encoded_record) for store in stores] == [True, False]
+    assert [store.is_owned_by_this_node(call.encoded_record) for store in stores] == [True, False]
     assert untagged.sweep(2, LIFETIME + 1) == DialogState.CONFIRMED_NA
     other = untagged.two.get_dialog(call.key)
     assert other.set_variable(b"account", b"17")
-    assert [store.is_responsible_for(other.encoded_record) for store in stores] == [False, True]
+    assert [store.is_owned_by_this_node(other.encoded_record) for store in stores] == [False, True]
     assert untagged.sweep(1, LIFETIME + 1) == DialogState.CONFIRMED_NA
     assert untagged.sweep(2, LIFETIME + 1) == DialogState.DELETED
 
 
 def test_profile_with_only_remote_counts_expires(untagged):
-    untagged.members.store_count_from_peer(
+    untagged.members.store_peer_dialog_count(
         b"all\0", 2, 1, 4, WALL_MS // 1_000 + 9, WALL_MS // 1_000
     )
     for seconds in (8, 9):
@@ -640,23 +640,25 @@ def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
     call = untagged.two.get_dialog(untagged.call().key)
     call.callee_leg_offset = layout.RECORD_HEADER_BYTES
     assert call.on_bye_response(2, 200)  # on node 2; node 1 may have seen the same BYE
-    assert [store.is_responsible_for(call.encoded_record) for store in stores] == [True, False]
+    assert [store.is_owned_by_this_node(call.encoded_record) for store in stores] == [True, False]
     for late, is_responsible in ((9, [True, False]), (10, [False, True])):
         for store in stores:
             store.set_time(WALL_MS + (store.rules.ended_dialog_retention_s + late) * 1000)
-        assert [store.is_responsible_for(call.encoded_record) for store in stores] == is_responsible
+        assert [
+            store.is_owned_by_this_node(call.encoded_record) for store in stores
+        ] == is_responsible
     cdr_started = bytearray(call.encoded_record)
     put_u32(cdr_started, layout.FLAGS_OFFSET, layout.FLAG_CDR_WRITE_STARTED)
     stores[0].set_time(WALL_MS)
-    assert not stores[0].is_responsible_for(bytes(cdr_started))
+    assert not stores[0].is_owned_by_this_node(bytes(cdr_started))
 
 
 def test_node_active_for_sharing_tag_is_responsible(tagged):
     payload = tagged.call().encoded_record
-    assert not tagged.one.store.is_responsible_for(payload)
+    assert not tagged.one.store.is_owned_by_this_node(payload)
     tagged.pages[1].set_sharing_tag_state(b"vip", 1, active=True)
-    assert tagged.two.store.is_responsible_for(payload)
-    assert not tagged.one.store.is_responsible_for(payload)
+    assert tagged.two.store.is_owned_by_this_node(payload)
+    assert not tagged.one.store.is_owned_by_this_node(payload)
     assert tagged.sweep(1, LIFETIME + 1) == DialogState.CONFIRMED_NA
     assert tagged.sweep(2, LIFETIME + 1) == DialogState.DELETED
     tagged.pages[1].set_sharing_tag_state(b"vip", 2, active=False)
@@ -673,7 +675,7 @@ def test_call_may_have_its_own_sharing_tag(untagged, tag, is_responsible):
     payload = untagged.call(tag).encoded_record
     untagged.pages[1].set_sharing_tag_state(b"vip", 1, active=True)
     assert [
-        node.store.is_responsible_for(payload) for node in (untagged.one, untagged.two)
+        node.store.is_owned_by_this_node(payload) for node in (untagged.one, untagged.two)
     ] == is_responsible
 
 
@@ -707,9 +709,9 @@ def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, state, due_s):
     elif state == "ended":
         dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
         assert not untagged.two.store.remove_dialog_if_finished(dialog.key)
-    assert state != "wanted" or dialog.edit_record(partial(mark_for_termination, now=wall))
+    assert state != "wanted" or dialog.modify_record(partial(mark_for_termination, now=wall))
     assert [
-        is_dialog_long_overdue(dialog.encoded_record, wall + due_s + late) for late in (599, 600)
+        is_dialog_abandoned(dialog.encoded_record, wall + due_s + late) for late in (599, 600)
     ] == [False, True]
 
 
@@ -720,5 +722,5 @@ def test_active_node_detects_intermediate_failover(tagged):
     since = store.sharing_tag_epoch(payload)
     tagged.pages[0].set_sharing_tag_state(b"vip", 6, active=False)
     tagged.pages[0].set_sharing_tag_state(b"vip", 7, active=True)
-    assert store.is_responsible_for(payload)
+    assert store.is_owned_by_this_node(payload)
     assert store.sharing_tag_epoch(payload) != since

@@ -18,8 +18,8 @@ from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode
 from proxy.dialog.opensips_fields import (
     VARIABLE_NAME_FOR_OPENSIPS_DATA,
     encode_opensips_list,
+    parse_opensips_dialog_variables,
     parse_opensips_list,
-    parse_opensips_typed_list,
 )
 from proxy.dialog.rows import (
     COLUMN_WIDTHS,
@@ -29,8 +29,8 @@ from proxy.dialog.rows import (
     ascii_only_row,
     dialog_record_from_row,
     dialog_row,
+    read_last_version_written_by_sipherd,
     read_row_version,
-    read_version_before_external_edit,
 )
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
@@ -139,7 +139,7 @@ def test_long_text_is_truncated_to_column_width():
 
 def test_policy_variable_cannot_spoof_version():
     row = dialog_row(confirmed_record(variables={b"_v": b"0" * 16}))
-    assert read_version_before_external_edit(row) == confirmed_record().version
+    assert read_last_version_written_by_sipherd(row) == confirmed_record().version
 
 
 def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
@@ -274,7 +274,8 @@ def test_all_fields_of_opensips_row_are_read():
         callees=[callee],
     )
     again = {
-        name: kind for name, kind, _ in parse_opensips_typed_list(dialog_row(dialog_record)["vars"])
+        name: kind
+        for name, kind, _ in parse_opensips_dialog_variables(dialog_row(dialog_record)["vars"])
     }
     assert again[b"count"] == again[b"uCSDP"] == b"1", (
         "stored as a string, even if it looks like a number"
@@ -409,7 +410,9 @@ def test_opensips_list_format_round_trip(pairs):
 
 
 def test_entries_without_name_or_opensips_type_are_skipped():
-    assert [*parse_opensips_typed_list(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [(b"d", b"2", b"7")]
+    assert [*parse_opensips_dialog_variables(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [
+        (b"d", b"2", b"7")
+    ]
     numbers = [(b"a", b"-7"), (b"b", b"7x"), (b"c", b"7")]
     assert encode_opensips_list(numbers, (b"a", b"b")) == b"a#2#-7|b#1#7x|c#1#7|"
 
@@ -481,14 +484,14 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
         record.version,
         0,
     )
-    assert read_version_before_external_edit(row | {"vars": rewritten}) == record.version
+    assert read_last_version_written_by_sipherd(row | {"vars": rewritten}) == record.version
     for dropped in (None, b"_v#1#17|", b"_v#1#17", b"_v#1#%b|" % (b"x" * 16)):
         assert (
-            read_version_before_external_edit(row | {"vars": dropped})
+            read_last_version_written_by_sipherd(row | {"vars": dropped})
             == read_row_version(row | {"vars": dropped})
             == 0
         )
-    assert read_version_before_external_edit(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
+    assert read_last_version_written_by_sipherd(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
     assert dialog_record_from_row(row | {"vars": rewritten}) == record, (
         "the rewritten row has no new data"
     )
@@ -547,7 +550,9 @@ def test_opensips_only_values_are_written_back():
         "vars": again["vars"],
     }
     assert dialog_row(replace(dialog_record, profiles=[]))["profiles"] is None
-    kinds = {name: (kind, value) for name, kind, value in parse_opensips_typed_list(again["vars"])}
+    kinds = {
+        name: (kind, value) for name, kind, value in parse_opensips_dialog_variables(again["vars"])
+    }
     assert (kinds[b"units"], kinds[b"n"]) == ((b"2", b"42"), (b"2", b"7"))
     assert kinds[b"Cct"] == (b"1", b"Contact: <sip:x>")
     assert b"uCSDP" not in kinds

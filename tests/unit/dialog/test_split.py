@@ -10,25 +10,25 @@ import pytest
 
 from proxy.dialog import layout
 from proxy.dialog.call_detail import build_cdr
-from proxy.dialog.cdr_supersession import cdr_precedence
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.duplicate_cdrs import rank_duplicate_cdr
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
-from proxy.dialog.placeholder import placeholder_dialog
+from proxy.dialog.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.replica_merge import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.dialog.store import DialogStore
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
-from proxy.shm.record_loss import mark_no_records_lost_since
 from proxy.shm.shared_cluster_state import (
     PEERS_IN_SYNC,
     PEERS_RESYNC_PENDING,
     PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
     SharedClusterState,
 )
+from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.cluster.dialog_node import KEY, WALL_MS, Node
@@ -44,9 +44,9 @@ class BillingSweep(DialogSweep):
     def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         """Do nothing, because the tests end their calls."""
 
-    def on_ended_dialog_timer(self, dialog: Dialog) -> None:
+    def clean_up_ended_dialog(self, dialog: Dialog) -> None:
         self.cdrs.append(build_cdr(dialog.record()))
-        super().on_ended_dialog_timer(dialog)
+        super().clean_up_ended_dialog(dialog)
 
 
 class TaggedNode(Node):
@@ -71,7 +71,9 @@ class TaggedNode(Node):
         """Return the handle to which the call tracker reports an ACK or BYE."""
         tags = (b"a", tag) if by_caller else (tag, b"a")
         dialog = self.tracker.match_dialog(in_dialog_request(b"BYE", 2, *tags), did)
-        return dialog or placeholder_dialog(self.store, b"call-1", b"a", tag, by_caller, did)
+        return dialog or make_placeholder_for_unreplicated_dialog(
+            self.store, b"call-1", b"a", tag, by_caller, did
+        )
 
 
 class Pair:
@@ -127,7 +129,7 @@ class Pair:
 
     def time_out(self, node: TaggedNode) -> None:
         call = node.dialog()
-        call.stage_extension_field(b"refuser", b"no answer")
+        call.queue_optional_field_for_next_write(b"refuser", b"no answer")
         call.on_failure(480)
 
     def billed(self) -> list[tuple[int, float]]:
@@ -171,7 +173,9 @@ def test_failure_that_both_nodes_see_gets_one_cdr(pair):
     """The callee repeats its response for the node that has taken the call over."""
     pair.ring()
     for node in pair.nodes:
-        DialogReplicationTimestamps(node.table).on_synced(node.store.wall_ms, 0, 0)
+        DialogReplicationTimestamps(node.table).on_dialogs_synced_with_peers(
+            node.store.wall_ms, 0, 0
+        )
     pair.split()
     for node in pair.nodes:
         node.dialog().on_failure(486)
@@ -189,7 +193,7 @@ def test_only_a_failure_that_the_peer_can_see_again_delays_the_cdr(pair, anycast
         node_id=1, replicated=True, default_sharing_tag=b"vip", is_anycast_cluster=anycast
     )
     pair.ring()
-    DialogReplicationTimestamps(node.table).on_synced(node.store.wall_ms, 0, 0)
+    DialogReplicationTimestamps(node.table).on_dialogs_synced_with_peers(node.store.wall_ms, 0, 0)
     pair.split()
     node.dialog().on_failure(486)
     pair.wait(11)
@@ -282,14 +286,14 @@ def test_cdr_written_after_the_wait_is_superseded(pair, guess):
     )
     first, second = pair.cdrs
     assert (first["did"], first["inferred"]) == (second["did"], [guess])
-    assert cdr_precedence(second) > cdr_precedence(first)
+    assert rank_duplicate_cdr(second) > rank_duplicate_cdr(first)
 
 
 @pytest.mark.parametrize("is_ended", [False, True])
 def test_ack_on_the_other_node_keeps_what_was_stored_with_the_2xx(pair, is_ended):
     pair.ring()
     call = pair.one.dialog()
-    call.stage_extension_field(b"gateways", b"north")
+    call.queue_optional_field_for_next_write(b"gateways", b"north")
     call.on_answer(response(200, b"c"), b"s:2", b"192.0.2.3:5060")
     pair.two.set_time(pair.seconds + 1)
     pair.two.in_dialog(pair.did, b"c").on_ack(True)
@@ -345,7 +349,7 @@ def test_merge_keeps_the_cseq_numbers_that_either_node_has_used(pair):
     for node, pings in ((pair.one, 2), (pair.two, 1)):
         pair.wait(1)
         for _ in range(pings):
-            node.dialog().edit_record(lambda record: allocate_cseq(record.callees[0], False) > 0)
+            node.dialog().modify_record(lambda record: allocate_cseq(record.callees[0], False) > 0)
     pair.one.in_dialog(pair.did).on_in_dialog_request(in_dialog_request(b"INFO", 7))
     pair.wait(1)
     assert pair.two.dialog().set_variable(b"later", b"change")
@@ -382,8 +386,8 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
     pair.wait(7)
     assert [node.sweep.sweep_tombstones(1 << 63, 1 << 63) for node in pair.nodes] == [1, 1]
     marks = DialogReplicationTimestamps(pair.one.table)
-    marks.on_synced(WALL_MS + 90_000, WALL_MS + 30_000, 2)
-    mark_no_records_lost_since(
+    marks.on_dialogs_synced_with_peers(WALL_MS + 90_000, WALL_MS + 30_000, 2)
+    set_intact_since_timestamp_if_unset(
         pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100)
     )
     assert marks.replicated_until_ms(3) == 0, "a new peer has calls that were never replicated"
@@ -397,7 +401,9 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
 
 def test_full_table_keeps_the_ends_that_an_absent_peer_needs(pair):
     pair.ring()
-    DialogReplicationTimestamps(pair.one.table).on_synced(pair.one.store.wall_ms, 0, 0)
+    DialogReplicationTimestamps(pair.one.table).on_dialogs_synced_with_peers(
+        pair.one.store.wall_ms, 0, 0
+    )
     pair.split()
     pair.one.dialog().on_failure(486)
     pair.wait(6)

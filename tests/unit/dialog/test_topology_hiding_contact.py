@@ -5,19 +5,19 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
-from proxy.dialog.layout import EXTENSION_FIELDS_INDEX, RECORD_HEADER_BYTES
-from proxy.dialog.record import copy_with_dialog_string
+from proxy.dialog.layout import OPTIONAL_FIELDS_INDEX, RECORD_HEADER_BYTES
+from proxy.dialog.record import replace_dialog_field
 from proxy.dialog.topology_hiding import (
     DIRECTION_TO_CALLEE,
     DIRECTION_TO_CALLER,
     TopologyHidingState,
-    build_cseq_offset_fields,
-    build_hiding_state_fields,
+    build_fields_for_cseq_renumbering,
     build_topology_hiding_contact,
-    hiding_state_after_transfer,
+    encode_topology_hiding_state,
     is_dialog_in_b2bua_mode,
     move_user_part_to_parameters,
     read_hiding_state,
+    topology_hiding_state_after_transfer,
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
@@ -94,12 +94,12 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
     """Otherwise the callee's first request is forwarded with CSeq 1."""
     record = DialogRecord(b"x\0a", callees=[Leg(b"b", proxy_cseq_to_caller=generated)])
     record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OUR_ROUTE)])
-    payload = copy_with_dialog_string(
+    payload = replace_dialog_field(
         encode_dialog_record(record),
-        EXTENSION_FIELDS_INDEX,
+        OPTIONAL_FIELDS_INDEX,
         encode_pairs(
             list(
-                build_cseq_offset_fields(
+                build_fields_for_cseq_renumbering(
                     encode_dialog_record(record), RECORD_HEADER_BYTES, 70
                 ).items()
             )
@@ -113,14 +113,14 @@ def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
     for our_route in (b"<sip:early;lr>", OUR_ROUTE):
         hiding = TopologyHidingState(b"t", b"pbx", our_route)
-        record.topology_hiding = build_hiding_state_fields(
+        record.topology_hiding = encode_topology_hiding_state(
             b"b", hiding, b"", encode_dialog_record(record)
         )[b"hidden"]
     assert (
         read_hiding_state(encode_dialog_record(record), RECORD_HEADER_BYTES).to_fields()
         == hiding.to_fields()
     )
-    assert build_hiding_state_fields(b"b", hiding, b"", encode_dialog_record(record)) == {}
+    assert encode_topology_hiding_state(b"b", hiding, b"", encode_dialog_record(record)) == {}
     assert not is_dialog_in_b2bua_mode(encode_dialog_record(record)), (
         "letters in a prefix are not parsed as flags"
     )
@@ -128,7 +128,7 @@ def test_latest_response_of_callee_determines_its_route():
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
     routes = [OUR_ROUTE, b"<sip:caller;lr>", b"<sip:callee;lr>"]
-    assert hiding_state_after_transfer(
+    assert topology_hiding_state_after_transfer(
         TopologyHidingState(b"tub7", b"th", *routes)
     ).to_fields() == [
         b"t",
@@ -141,7 +141,7 @@ def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record = DialogRecord(b"x\0a", callees=[Leg(b"0")])
     record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
     for number in range(100):
-        fields = build_hiding_state_fields(
+        fields = encode_topology_hiding_state(
             b"%d" % number,
             TopologyHidingState(b"tb", server_routes=OUR_ROUTE),
             b"",

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from dateutil import rrule
 
-from workers.runtime.recurrence import TimeBasedRuleActivator, parse_timerec
+from workers.runtime.recurrence import RoutingScheduleEvaluator, parse_timerec
 
 BERLIN = "Europe/Berlin|"
 OFFICE = "20260105T080000|20260105T180000||WEEKLY|||MO"
@@ -221,14 +221,14 @@ def test_date_that_occurs_once_in_28_years_matches(frequency):
 
 def test_new_route_snapshot_reloads_its_recurrences():
     source: Any = SimpleNamespace()
-    timekeeper = TimeBasedRuleActivator()
+    timekeeper = RoutingScheduleEvaluator()
     for text, expected in (("UTC|20440229", True), ("UTC|20440301", False)):
         matches = dict.fromkeys(range(3), not expected)
         source.route_snapshot = SimpleNamespace(
             is_time_window_active=matches.get, set_time_window_active=matches.__setitem__
         )
         source.data_from_database = {"times": [text, f"!{text}", text]}
-        timekeeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
+        timekeeper.update_active_time_conditions(source, int(LEAP_MONDAY.timestamp()))
         source.data_from_database = None  # they are read once, not each second
-        timekeeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
+        timekeeper.update_active_time_conditions(source, int(LEAP_MONDAY.timestamp()))
         assert matches == {0: expected, 1: not expected, 2: expected}

@@ -476,13 +476,13 @@ def test_registrant_row_is_read_completely() -> None:
     assert only_gateway("registrant", row | {"cluster_shtag": "vip"}).tag == "vip"
     assert (entry.uri, entry.registrar, entry.tag) == (row["proxy"], row["registrar"], "vip")
     assert (entry.name, entry.username, entry.password) == ("reg4", "4E+1us", "4.9E+3")
-    assert entry.extension_fields == {
+    assert entry.non_empty_optional_fields == {
         "contact_params": ";reg-id=1",
         "third_party_registrant": "sip:admin@provider.example",
     }
     published = {
         "groups": {"trunk": {"0": [entry.fields_known_to_old_versions]}},
-        "later": {entry.name: entry.extension_fields},
+        "later": {entry.name: entry.non_empty_optional_fields},
     }
     group = build_gateway_set_definitions(
         {"trunk": GatewaySetSettings(table="registrant")}, published

@@ -364,7 +364,7 @@ def test_down_gateway_gets_periodic_trial_call(health_table: GatewayTable, row: 
     later = WALL + 30_000
     assert not health_table.is_gateway_available(row, later - 1)
     assert health_table.is_gateway_available(row, later)
-    health.record_trial_call(health_table, row, later)
+    health.postpone_next_probe_call(health_table, row, later)
     assert not health_table.is_gateway_available(row, later)
 
 

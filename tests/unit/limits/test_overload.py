@@ -30,7 +30,7 @@ from proxy.limits.pid_controller import (
     DROP_RATE_100_PERCENT,
     PidControllerState,
     PidGains,
-    pid_state_from_drop_rate,
+    controller_state_from_drop_rate,
     run_pid_step,
 )
 from proxy.limits.rates import is_sampled, sliding_window_count
@@ -250,31 +250,31 @@ def test_kernel_drops_count_as_shed_requests():
 
 def test_under_pressure_the_oldest_requests_are_shed_first():
     load_shedder = shedder(target_queue_delay_s=0.01, max_message_age_s=0.5)
-    load_shedder.update_stale_message_cutoffs(0.2, 0.2, 10**12)
+    load_shedder.update_max_queueing_age(0.2, 0.2, 10**12)
     # no pressure yet; the worker may have just started
     assert load_shedder.shed_if_received_before_ns == 0
     load_shedder.shed_fraction = 0.1
-    load_shedder.update_stale_message_cutoffs(0.2, 0.0, 10**12)
+    load_shedder.update_max_queueing_age(0.2, 0.0, 10**12)
     assert load_shedder.shed_if_received_before_ns == 0  # a burst that one iteration has drained
-    load_shedder.update_stale_message_cutoffs(0.2, 0.2, 10**12)
+    load_shedder.update_max_queueing_age(0.2, 0.2, 10**12)
     assert load_shedder.shed_if_received_before_ns == 10**12 - 50_000_000
     assert load_shedder.drop_if_received_before_ns == 0
     verdicts = []
     for age_ms in (0, 49, 51, 400):
-        load_shedder.classify_message_age(10**12 - age_ms * 10**6)
+        load_shedder.check_queueing_delay(10**12 - age_ms * 10**6)
         verdicts.append(load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF))
         assert (
             load_shedder.decide_admission(REQUEST_KIND_ESTABLISHED_CALL, 0xFFFFFFFF)
             == VERDICT_ADMIT
         )
     assert verdicts == [VERDICT_ADMIT, VERDICT_ADMIT, VERDICT_REJECT, VERDICT_REJECT]
-    load_shedder.classify_message_age(0)  # unknown arrival time
+    load_shedder.check_queueing_delay(0)  # unknown arrival time
     assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == VERDICT_ADMIT
-    load_shedder.update_stale_message_cutoffs(0.6, 0.6, 10**12)
+    load_shedder.update_max_queueing_age(0.6, 0.6, 10**12)
     for age_ms, verdict in ((450, VERDICT_REJECT), (550, VERDICT_DROP)):
-        load_shedder.classify_message_age(10**12 - age_ms * 10**6)
+        load_shedder.check_queueing_delay(10**12 - age_ms * 10**6)
         assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == verdict
-    load_shedder.update_stale_message_cutoffs(0.0, 0.0, 10**12)
+    load_shedder.update_max_queueing_age(0.0, 0.0, 10**12)
     assert not load_shedder.is_message_too_old_to_serve
     assert not load_shedder.is_message_too_old_for_503
     assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0) == VERDICT_ADMIT, (
@@ -404,10 +404,10 @@ def test_a_controller_settles_where_the_load_is_on_target():
 
 def test_restarted_timekeeper_resumes_the_current_drop_rate():
     gains = PidGains()
-    assert run_pid_step(gains, 0.5, 0.5, pid_state_from_drop_rate(gains, 4000))[0] == 4000
+    assert run_pid_step(gains, 0.5, 0.5, controller_state_from_drop_rate(gains, 4000))[0] == 4000
     assert (
-        pid_state_from_drop_rate(PidGains(0.0), 4000)
-        == pid_state_from_drop_rate(PidGains(25.0), 4000)
+        controller_state_from_drop_rate(PidGains(0.0), 4000)
+        == controller_state_from_drop_rate(PidGains(25.0), 4000)
         == PidControllerState()
     )
 

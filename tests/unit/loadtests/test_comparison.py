@@ -113,7 +113,7 @@ def test_search_ends_just_below_the_highest_rate(clock, highest):
 
 
 def test_variants_of_the_tutorials_policy_can_be_derived():
-    policy = settings.provider_policy("request.anchor_media()", uses_lcr=True)
+    policy = settings.example_provider_policy_source("request.anchor_media()", uses_lcr=True)
     compile(policy, "routing.py", "exec")
     assert "request.anchor_media()" in policy
     assert "relay_to(request.routes())" in policy

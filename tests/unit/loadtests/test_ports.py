@@ -14,13 +14,13 @@ def _small_port_range(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_ports_are_not_reused_soon():
-    allocated = [ports.free_port() for _ in range(20)]
+    allocated = [ports.find_free_port() for _ in range(20)]
     assert len(set(allocated)) == 20
 
 
 def test_consecutive_ports_are_found_after_all_were_handed_out():
     for _ in range(100):
-        last = ports.free_port()
-    row = ports.free_port(5)
+        last = ports.find_free_port()
+    row = ports.find_free_port(5)
     assert ports.FIRST_PORT <= row <= ports.LAST_PORT - 4
     assert last not in range(row, row + 5)

@@ -66,7 +66,7 @@ class Registrar:
         return self.send(register(*lines, **fields), now)
 
     def bindings(self, aor: bytes = AOR) -> list[Binding]:
-        payload = self.table.read_with_commit_stamp(aor)[0]
+        payload = self.table.read_with_cas_token(aor)[0]
         return [] if payload is None else decode_bindings(payload)
 
     def contacts(self, aor: bytes = AOR) -> list[bytes]:

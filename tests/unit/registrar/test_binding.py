@@ -14,9 +14,9 @@ from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, NEVER_EXPIRES, TOMBSTONE
 from proxy.registrar.lookup import lookup
 from proxy.registrar.record import (
     binding_count,
-    binding_count_for_statistics,
     build_contact_header_lines,
     copy_with_refreshed_binding,
+    count_bindings_without_tombstones,
     count_live_bindings,
     find_contact_offset,
     format_q,
@@ -111,7 +111,7 @@ def test_round_trip(stored):
     )
     assert next_cleanup_time(payload, len(stored)) == min(map(due, stored))
     units = sum(not b.flags & TOMBSTONE_FLAG for b in stored)
-    assert binding_count_for_statistics(payload, len(stored)) == (
+    assert count_bindings_without_tombstones(payload, len(stored)) == (
         units or COUNT_INCREMENT_PER_UNREGISTERED_AOR
     )
     assert count_live_bindings(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
@@ -123,22 +123,22 @@ def test_typical_binding_fits_in_330_bytes():
 
 def test_fields_of_a_later_version_are_preserved():
     binding, two = phone(), phone()
-    two.contact, two.extension_fields = b"sip:other@198.51.100.2", {b"colour": b"\0\xff", b"": b""}
+    two.contact, two.optional_fields = b"sip:other@198.51.100.2", {b"colour": b"\0\xff", b"": b""}
     for order in ([binding, two], [two, binding]):
         payload = encode_bindings(order)
         assert decode_bindings(payload) == order
         at = find_contact_offset(payload, 2, two.contact)
         assert decode_bindings(copy_with_refreshed_binding(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[
             order.index(two)
-        ].extension_fields
-    binding.contact, binding.extension_fields = (
+        ].optional_fields
+    binding.contact, binding.optional_fields = (
         two.contact,
-        dict(reversed(two.extension_fields.items())),
+        dict(reversed(two.optional_fields.items())),
     )
     assert encode_bindings([binding]) == encode_bindings([two]), "nodes compare the encoded bytes"
     cut = encode_bindings([two])[:-1]
     (read,) = decode_bindings(cut[:4] + len(cut).to_bytes(4, "little") + cut[8:])
-    assert (read.contact, read.extension_fields) == (two.contact, {}), (
+    assert (read.contact, read.optional_fields) == (two.contact, {}), (
         "unreadable extensions do not lose the contact"
     )
 
@@ -182,7 +182,7 @@ def test_corruption_never_raises_out_of_a_reader(shared, data):
         payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     cut = data.draw(st.one_of(st.just(len(payload)), st.integers(0, len(payload))))
     broken = bytes(payload[:cut])
-    assert shared.commit(b"a@b", shared.read_with_commit_stamp(b"a@b")[1], broken, 1, 1)
+    assert shared.commit(b"a@b", shared.read_with_cas_token(b"a@b")[1], broken, 1, 1)
     faults = LocationErrorCounts()
     targets = lookup(shared, b"a@b", "INVITE", 1, faults)
     assert (faults.corrupt_records == 1) is (binding_count(broken) < 0)

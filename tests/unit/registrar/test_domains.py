@@ -101,7 +101,7 @@ def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
     ],
 )
 def test_alternative_aors_in_other_domains(names, use_domain, uri, keys):
-    assert Domains(names, use_domain).fallback_aors(parse_uri(uri)) == keys
+    assert Domains(names, use_domain).alternative_aor_keys(parse_uri(uri)) == keys
 
 
 def test_number_of_domains_searched_is_limited():
@@ -109,7 +109,7 @@ def test_number_of_domains_searched_is_limited():
         [b"d%d.example" % number for number in range(1_000)], has_per_domain_users=False
     )
     assert (
-        len(domains.fallback_aors(parse_uri(b"sip:bob@d999.example")))
+        len(domains.alternative_aor_keys(parse_uri(b"sip:bob@d999.example")))
         == MAX_FALLBACK_LOOKUP_DOMAINS
     )
 

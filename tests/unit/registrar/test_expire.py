@@ -6,7 +6,11 @@ import pytest
 
 from proxy.errors import LockTimeout
 from proxy.registrar.binding import Binding
-from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
+from proxy.registrar.expire import (
+    BindingExpiryCutoffs,
+    expire_bindings,
+    expiry_cutoffs_without_cluster,
+)
 from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.lookup import lookup
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
@@ -18,14 +22,14 @@ def test_bindings_expire_individually(registrar):
     registrar.register(BOTH)
     table = registrar.table
     assert table.scan_expired(NOW + 99, 0, 10)[0] == []
-    assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 99)) == 0
+    assert expire_bindings(table, AOR, expiry_cutoffs_without_cluster(1, NOW + 99)) == 0
     assert table.scan_expired(NOW + 100, 0, 10)[0] == [AOR]
-    assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 100)) == 1
+    assert expire_bindings(table, AOR, expiry_cutoffs_without_cluster(1, NOW + 100)) == 1
     assert registrar.contacts() == [b"sip:b@h2"]
-    assert (table.statistics_total, table.expires_at(AOR)) == (1, NOW + 200)
-    assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 200)) == 1
-    assert (table.count, table.statistics_total) == (0, 0)
-    assert expire_bindings(table, AOR, standalone_expiry_cutoffs(1, NOW + 200)) == 0
+    assert (table.total_item_count, table.expires_at(AOR)) == (1, NOW + 200)
+    assert expire_bindings(table, AOR, expiry_cutoffs_without_cluster(1, NOW + 200)) == 1
+    assert (table.count, table.total_item_count) == (0, 0)
+    assert expire_bindings(table, AOR, expiry_cutoffs_without_cluster(1, NOW + 200)) == 0
 
 
 def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
@@ -35,12 +39,12 @@ def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
     for node, expired_count in ((2, 0), (1, 1)):
         cutoffs = BindingExpiryCutoffs(node, NOW + 110, 30, 0)
         assert (
-            cutoffs.is_expired(NOW + 100, origin=1) == expired_count
+            cutoffs.is_expired(NOW + 100, origin_node=1) == expired_count
         )  # the event history uses this check
         assert expire_bindings(registrar.table, AOR, cutoffs) == expired_count
-        assert not cutoffs.is_expired(0, origin=1)  # a permanent binding
-    assert standalone_expiry_cutoffs(1, NOW).is_expired(NOW, origin=1)
-    assert not standalone_expiry_cutoffs(1, NOW).is_expired(NOW + 1, origin=1)
+        assert not cutoffs.is_expired(0, origin_node=1)  # a permanent binding
+    assert expiry_cutoffs_without_cluster(1, NOW).is_expired(NOW, origin_node=1)
+    assert not expiry_cutoffs_without_cluster(1, NOW).is_expired(NOW + 1, origin_node=1)
 
 
 def test_concurrent_refresh_wins_over_expiry(registrar):
@@ -49,7 +53,10 @@ def test_concurrent_refresh_wins_over_expiry(registrar):
     registrar.table.race_count = 1
     assert (
         expire_bindings(
-            registrar.table, AOR, standalone_expiry_cutoffs(1, NOW + 150), registrar.error_counts
+            registrar.table,
+            AOR,
+            expiry_cutoffs_without_cluster(1, NOW + 150),
+            registrar.error_counts,
         )
         == 0
     )
@@ -62,7 +69,7 @@ def test_expiry_gives_up_after_repeated_conflicts(registrar):
     cseqs = iter(range(2, 100))
     registrar.table.competing_write = lambda: registrar.register(BOTH, cseq=next(cseqs))
     registrar.table.race_count = 50
-    assert expire_bindings(registrar.table, AOR, standalone_expiry_cutoffs(1, NOW + 150)) == 0
+    assert expire_bindings(registrar.table, AOR, expiry_cutoffs_without_cluster(1, NOW + 150)) == 0
     assert len(registrar.contacts()) == 2
 
 
@@ -70,12 +77,12 @@ def test_an_unreadable_record_is_removed(registrar):
     registrar.table.commit(AOR, 0, b"garbage", NOW, 1)
     table = registrar.table
     table.competing_write, table.race_count = (
-        lambda: table.commit(AOR, table.read_with_commit_stamp(AOR)[1], b"more", NOW, 1),
+        lambda: table.commit(AOR, table.read_with_cas_token(AOR)[1], b"more", NOW, 1),
         1,
     )
     assert (
         expire_bindings(
-            registrar.table, AOR, standalone_expiry_cutoffs(1, NOW), registrar.error_counts
+            registrar.table, AOR, expiry_cutoffs_without_cluster(1, NOW), registrar.error_counts
         )
         == 0
     )
@@ -145,7 +152,7 @@ def test_edits_give_up_after_repeated_conflicts(registrar):
     assert not registrar.editor.remove_aor(AOR, NOW * 1000)
     registrar.register(b"Contact: <sip:a@h1>")
     woken = Binding(b"sip:b@h2")
-    woken.extension_fields = {PUSH_TOKEN_FIELD: b"fcm  1"}
+    woken.optional_fields = {PUSH_TOKEN_FIELD: b"fcm  1"}
     registrar.editor.add_binding(AOR, woken, NOW, NOW * 1000)
     cseqs = iter(range(2, 1000))
     registrar.table.competing_write = lambda: registrar.register(

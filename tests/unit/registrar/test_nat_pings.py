@@ -51,7 +51,7 @@ def add(registrar: Registrar, aor: bytes, **more: object) -> None:
 
 def test_ping_is_an_options_request_to_the_received_address(registrar):
     registrar.register(CONTACT)
-    before = registrar.table.read_with_commit_stamp(AOR)
+    before = registrar.table.read_with_cas_token(AOR)
     clock = Round(registrar)
     clock.pings.via_node_parameter = b";node=2"
     ((datagram, address, listener),) = clock.play(INTERVAL)
@@ -64,7 +64,7 @@ def test_ping_is_an_options_request_to_the_received_address(registrar):
     assert message.via.param(b"node") == b"2"
     more = [parse(ping[0]).cseq for ping in clock.play(10 * INTERVAL)]
     assert len({message.cseq, *more}) == 11  # no ping looks like a retransmission
-    assert registrar.table.read_with_commit_stamp(AOR) == before, (
+    assert registrar.table.read_with_cas_token(AOR) == before, (
         "a ping response causes no table write"
     )
 
@@ -193,9 +193,9 @@ def test_contact_missing_three_pings_is_tried_last_until_it_responds(registrar):
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
     clock.play(4 * INTERVAL, responding=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
-    before = registrar.table.read_with_commit_stamp(AOR)
+    before = registrar.table.read_with_cas_token(AOR)
     clock.play(2 * INTERVAL, responding=False)
-    assert registrar.table.read_with_commit_stamp(AOR) == before, "the state is written only once"
+    assert registrar.table.read_with_cas_token(AOR) == before, "the state is written only once"
     other = Round(registrar)  # a worker that replaced this one
     other.now_ms = clock.now_ms
     other.play(INTERVAL + 1)

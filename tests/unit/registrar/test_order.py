@@ -91,14 +91,14 @@ def test_registrar_matches_the_model(steps):
         registrar, model, now, version = Registrar(table), Model(), NOW, 0
         for step in steps:
             now += step.later
-            before = table.read_with_commit_stamp(AOR)
+            before = table.read_with_cas_token(AOR)
             accepted = model.register(step, now)
             result = registrar.register(
                 *lines(step), cseq=step.cseq, call_id=b"call-%d" % step.call_id, now=now
             )
             assert result.status == (200 if accepted else 500)
             if not accepted:
-                assert table.read_with_commit_stamp(AOR) == before
+                assert table.read_with_cas_token(AOR) == before
             actual = {
                 binding.contact: (binding.call_id, binding.cseq, binding.expires_at)
                 for binding in registrar.bindings()

@@ -34,7 +34,7 @@ def test_token_is_stored_but_not_exposed(phones):
     assert b"00fc13ad" not in result.headers
     (binding,) = phones.bindings()
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
-    assert binding.extension_fields[PUSH_TOKEN_FIELD] == TOKEN
+    assert binding.optional_fields[PUSH_TOKEN_FIELD] == TOKEN
     assert binding.expires_at == NOW + WEEK  # nat_expires does not apply
     assert b"00fc13ad" not in repr(binding).encode()
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
@@ -65,7 +65,7 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
     phones.register(contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES, call_id=b"another")
     assert len(phones.bindings()) == 2
     phones.register(contact(params=PARAMS + b"ee"), EXPIRES, cseq=2)
-    assert sorted(binding.extension_fields[PUSH_TOKEN_FIELD] for binding in phones.bindings()) == [
+    assert sorted(binding.optional_fields[PUSH_TOKEN_FIELD] for binding in phones.bindings()) == [
         TOKEN + b"ee",
         TOKEN + b"ff",
     ]
@@ -73,7 +73,7 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
 
 def test_each_contact_of_a_request_has_its_own_token(phones):
     phones.register(contact(), contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES)
-    assert [binding.extension_fields[PUSH_TOKEN_FIELD] for binding in phones.bindings()] == [
+    assert [binding.optional_fields[PUSH_TOKEN_FIELD] for binding in phones.bindings()] == [
         TOKEN,
         TOKEN + b"ff",
     ]
@@ -154,7 +154,7 @@ def test_token_is_built_from_the_pn_parameters(phones, params, token):
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp" + b";wakes" * (
         token is not None
     )
-    assert binding.extension_fields.get(PUSH_TOKEN_FIELD) == token
+    assert binding.optional_fields.get(PUSH_TOKEN_FIELD) == token
 
 
 def test_capability_query_returns_the_supported_push_services(phones):
@@ -168,7 +168,7 @@ def test_capability_query_returns_the_supported_push_services(phones):
         lines = [line for line in headers.split(b"\r\n") if line.startswith(b"Feature-Caps: ")]
         assert b"|".join(line.removeprefix(b"Feature-Caps: ") for line in lines) == capabilities
     (binding,) = phones.bindings()
-    assert (binding.extension_fields.get(PUSH_TOKEN_FIELD), binding.expires_at) == (
+    assert (binding.optional_fields.get(PUSH_TOKEN_FIELD), binding.expires_at) == (
         None,
         NOW + 60,
     ), "registered as an ordinary binding"
@@ -218,7 +218,7 @@ def test_refresh_without_a_token_keeps_the_contact_and_drops_the_token(phones):
     phones.register(contact(), EXPIRES)
     assert b"Feature-Caps" not in phones.register(contact(params=b""), EXPIRES, cseq=2).headers
     (binding,) = phones.bindings()
-    assert PUSH_TOKEN_FIELD not in binding.extension_fields
+    assert PUSH_TOKEN_FIELD not in binding.optional_fields
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp"
 
 
@@ -226,7 +226,7 @@ def test_existing_binding_gets_its_token_once_push_is_enabled(registrar):
     for cseq, push in enumerate((None, PushRules((b"apns",), WEEK)), 1):
         registrar.use(push=push)
         registrar.register(contact(b"198.51.100.7"), EXPIRES, cseq=cseq)
-    assert [binding.extension_fields.get(PUSH_TOKEN_FIELD) for binding in registrar.bindings()] == [
+    assert [binding.optional_fields.get(PUSH_TOKEN_FIELD) for binding in registrar.bindings()] == [
         TOKEN
     ]
 
@@ -243,7 +243,7 @@ def test_wakes_parameter_does_not_copy_another_users_token(phones):
     phones.register(contact(), EXPIRES)
     eve = {"to": b"<sip:eve@example.com>", "call_id": b"eve"}
     assert phones.register(contact(params=b";wakes"), **eve).status == 200
-    assert PUSH_TOKEN_FIELD not in phones.bindings(b"eve@example.com")[0].extension_fields
+    assert PUSH_TOKEN_FIELD not in phones.bindings(b"eve@example.com")[0].optional_fields
 
 
 def test_retransmitted_register_changes_nothing(phones):
@@ -315,16 +315,14 @@ def test_legacy_and_other_token_formats(token, expected):
 def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, requested, left):
     phones.register(contact(), b"Expires: %d" % requested)
     (before,) = phones.bindings()
-    untouched = phones.table.read_with_commit_stamp(AOR)
+    untouched = phones.table.read_with_cas_token(AOR)
     phones.editor.remove_push_token(AOR, TOKEN + b"ff", NOW * 1_000)
-    assert phones.table.read_with_commit_stamp(AOR) == untouched, (
-        "the token belongs to another phone"
-    )
+    assert phones.table.read_with_cas_token(AOR) == untouched, "the token belongs to another phone"
     phones.editor.remove_push_token(AOR, TOKEN, NOW * 1_000)
     (after,) = phones.bindings()
     assert after.replication_version > before.replication_version
     before.expires_at, before.replication_version = NOW + left, after.replication_version
-    del before.extension_fields[PUSH_TOKEN_FIELD]
+    del before.optional_fields[PUSH_TOKEN_FIELD]
     assert after == before
 
 

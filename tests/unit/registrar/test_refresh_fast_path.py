@@ -27,7 +27,7 @@ def results_after(registrar: Registrar, *registers: tuple[bytes, ...], **fields:
     bindings = registrar.bindings()
     for binding in bindings:
         binding.replication_version = 0  # differs on every run
-    registrar.table.commit(AOR, registrar.table.read_with_commit_stamp(AOR)[1], None, 0, 0)
+    registrar.table.commit(AOR, registrar.table.read_with_cas_token(AOR)[1], None, 0, 0)
     return responses, bindings
 
 
@@ -106,7 +106,7 @@ def test_refresh_restores_a_missing_received_address(registrar, hostport):
     (binding,) = registrar.bindings()
     received, binding.received = binding.received, b""
     assert received == (b"" if line == PLAIN else registrar.source.hostport_with_uri_params)
-    commit_bindings(registrar.table, AOR, registrar.table.read_with_commit_stamp(AOR)[1], [binding])
+    commit_bindings(registrar.table, AOR, registrar.table.read_with_cas_token(AOR)[1], [binding])
     registrar.register(line, cseq=2)
     assert [each.received for each in registrar.bindings()] == [received]
 
@@ -145,7 +145,7 @@ def test_rebooted_phone_refreshes_its_binding(registrar, call_id, cseq):
         results.append(
             (again.status, again.headers, binding.call_id, binding.cseq, binding.expires_at)
         )
-        registrar.table.commit(AOR, registrar.table.read_with_commit_stamp(AOR)[1], None, 0, 0)
+        registrar.table.commit(AOR, registrar.table.read_with_cas_token(AOR)[1], None, 0, 0)
     assert results[0] == results[1]
     assert results[0][0] == (500 if call_id == b"c1@phone" and cseq < 8 else 200)
 

@@ -80,8 +80,8 @@ def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
     )
     old, new = binding(b"sip:a", version=4), binding(b"sip:b", version=6)
     assert (
-        CODEC.live_and_tombstone_fingerprints(wildcard)[0]
-        == CODEC.live_and_tombstone_fingerprints(encode_bindings([old]))[1]
+        CODEC.data_and_tombstone_checksums(wildcard)[0]
+        == CODEC.data_and_tombstone_checksums(encode_bindings([old]))[1]
         == 0
     )
     assert CODEC.merge(encode_bindings([old]), wildcard) is wildcard
@@ -164,9 +164,9 @@ def test_merged_record_is_valid_and_loses_nothing(a, b):
 
 @given(RECORDS, RECORDS)
 def test_fingerprints_depend_on_versions_but_not_on_order(a, b):
-    assert CODEC.live_and_tombstone_fingerprints(
+    assert CODEC.data_and_tombstone_checksums(
         encode_bindings(decode_bindings(a)[::-1])
-    ) == CODEC.live_and_tombstone_fingerprints(a)
+    ) == CODEC.data_and_tombstone_checksums(a)
 
     def essence(record: bytes) -> set[tuple[object, ...]]:
         return {
@@ -180,14 +180,14 @@ def test_fingerprints_depend_on_versions_but_not_on_order(a, b):
             for i, o in enumerate(decode_bindings(record))
         }
 
-    assert (
-        CODEC.live_and_tombstone_fingerprints(a) == CODEC.live_and_tombstone_fingerprints(b)
-    ) == (essence(a) == essence(b))
+    assert (CODEC.data_and_tombstone_checksums(a) == CODEC.data_and_tombstone_checksums(b)) == (
+        essence(a) == essence(b)
+    )
 
 
 @given(RECORDS, RECORDS, st.binary(max_size=200))
 def test_delta_record_is_restored_only_from_matching_strings(a, b, noise):
-    delta = CODEC.encode_delta(a, CODEC.hash_part_unchanged_by_refresh(a))
+    delta = CODEC.encode_delta(a, CODEC.hash_static_fields(a))
     assert CODEC.is_valid_body(delta)
     assert CODEC.highest_replication_version(delta) == CODEC.highest_replication_version(a)
     assert CODEC.expand_delta(delta, a) == a
@@ -213,20 +213,14 @@ def test_refresh_is_encoded_as_a_delta_record():
     """The receiver needs only the same strings to restore it."""
     local = encode_bindings([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
     remote = encode_bindings([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
-    assert CODEC.hash_part_unchanged_by_refresh(local) == CODEC.hash_part_unchanged_by_refresh(
-        remote
-    )
-    delta = CODEC.encode_delta(remote, CODEC.hash_part_unchanged_by_refresh(remote))
+    assert CODEC.hash_static_fields(local) == CODEC.hash_static_fields(remote)
+    delta = CODEC.encode_delta(remote, CODEC.hash_static_fields(remote))
     assert len(delta) == 8 + 2 * 56 + 8
     assert CODEC.expand_delta(delta, local) == remote
     moved = encode_bindings([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
-    assert CODEC.hash_part_unchanged_by_refresh(moved) != CODEC.hash_part_unchanged_by_refresh(
-        local
-    )
+    assert CODEC.hash_static_fields(moved) != CODEC.hash_static_fields(local)
     assert (
-        CODEC.expand_delta(
-            CODEC.encode_delta(moved, CODEC.hash_part_unchanged_by_refresh(moved)), local
-        )
+        CODEC.expand_delta(CODEC.encode_delta(moved, CODEC.hash_static_fields(moved)), local)
         is None
     )
 
@@ -236,7 +230,7 @@ def test_malformed_delta_records_are_rejected():
         record = encode_bindings(
             [binding(b"sip:%d" % n, version) for n, version in enumerate(versions)]
         )
-        return CODEC.encode_delta(record, CODEC.hash_part_unchanged_by_refresh(record))
+        return CODEC.encode_delta(record, CODEC.hash_static_fields(record))
 
     good = delta(1, 2)
     empty = b"\2\0\0\0" + (16).to_bytes(4, "little") + bytes(8)
@@ -248,7 +242,7 @@ def test_malformed_delta_records_are_rejected():
 
 def test_wrong_string_lengths_are_detected_on_restore():
     local = encode_bindings([binding(b"sip:a", 5)])
-    delta = bytearray(CODEC.encode_delta(local, CODEC.hash_part_unchanged_by_refresh(local)))
+    delta = bytearray(CODEC.encode_delta(local, CODEC.hash_static_fields(local)))
     delta[8 + 38] = 200  # the length of the contact
     assert CODEC.is_valid_body(bytes(delta))
     assert CODEC.expand_delta(bytes(delta), local) is None
@@ -311,7 +305,7 @@ def test_joining_a_peer_record_with_the_local_one():
         (other, new, both, True),
         (new, old, None, False),
         (old, new, new, False),
-        (old, form.encode_delta(new, form.hash_part_unchanged_by_refresh(new)), new, False),
+        (old, form.encode_delta(new, form.hash_static_fields(new)), new, False),
         (None, own, None, False),  # expired
         (None, remote, remote, False),  # another node's binding has a grace period
     ):
@@ -359,30 +353,30 @@ def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
     assert versions == list(range(120 - len(versions) + 1, 121))
 
 
-def test_extension_fields_stay_with_their_contact():
+def test_optional_fields_stay_with_their_contact():
     one, two, three = binding(b"sip:1", 5), binding(b"sip:2", 6), binding(b"sip:3", 7)
-    one.extension_fields, three.extension_fields = {b"colour": b"red"}, {b"colour": b"blue" * 100}
+    one.optional_fields, three.optional_fields = {b"colour": b"red"}, {b"colour": b"blue" * 100}
     merged = CODEC.merge(
         encode_bindings([one, two]), encode_bindings([three, binding(b"sip:2", 8)])
     )
-    assert [item.extension_fields for item in decode_bindings(merged)] == [
-        one.extension_fields,
+    assert [item.optional_fields for item in decode_bindings(merged)] == [
+        one.optional_fields,
         {},
-        three.extension_fields,
+        three.optional_fields,
     ]
     assert CODEC.is_valid_body(merged)
     without = binding(b"sip:1", 5)  # as forwarded by a 0.1.0 node
     assert (
         decode_bindings(CODEC.merge(encode_bindings([without]), encode_bindings([one])))[
             0
-        ].extension_fields
-        == one.extension_fields
+        ].optional_fields
+        == one.optional_fields
     )
     assert (
         decode_bindings(CODEC.merge(encode_bindings([one]), encode_bindings([without])))[
             0
-        ].extension_fields
-        == one.extension_fields
+        ].optional_fields
+        == one.optional_fields
     )
     broken = encode_bindings([one])[:-1] + b"red and more"
     assert not CODEC.is_valid_body(broken[:4] + len(broken).to_bytes(4, "little") + broken[8:])

@@ -40,9 +40,9 @@ def test_first_registration(registrar):
         NOW * 1000 << 16,
     )
     binding.socket, binding.origin_node, binding.instance = LISTENER, 1, INSTANCE[15:-1]
-    binding.extension_fields = {REGISTERED_SINCE_FIELD: b"%d" % NOW}
+    binding.optional_fields = {REGISTERED_SINCE_FIELD: b"%d" % NOW}
     assert registrar.bindings() == [binding]  # no `received`, because it is not behind NAT
-    assert registrar.table.statistics_total == 1
+    assert registrar.table.total_item_count == 1
     assert registrar.table.expires_at(AOR) == NOW + 1800
 
 
@@ -282,7 +282,7 @@ def test_wildcard_contact_must_be_alone_with_expires_0(registrar, lines):
 @pytest.mark.parametrize("line", [C1, C1 + b";expires=0", C1 + b";q=0.3"])
 def test_lower_cseq_rejects_the_whole_request(registrar, line):
     registrar.register(C1, cseq=5)
-    before = registrar.table.read_with_commit_stamp(AOR)
+    before = registrar.table.read_with_cas_token(AOR)
     result = registrar.register(C2, line, cseq=4)
     assert (result.status, result.reason, result.is_record_changed) == (
         500,
@@ -290,19 +290,19 @@ def test_lower_cseq_rejects_the_whole_request(registrar, line):
         False,
     )
     assert result.aor == AOR
-    assert registrar.table.read_with_commit_stamp(AOR) == before
+    assert registrar.table.read_with_cas_token(AOR) == before
 
 
 @pytest.mark.parametrize(("later", "status"), [(0, 200), (15, 200), (16, 500)])
 def test_retransmission_gets_the_same_response_and_writes_nothing(registrar, later, status):
     registrar.use(cseq_delay=15)
     first = registrar.register(C1, C2 + b";q=0.5")
-    before = registrar.table.read_with_commit_stamp(AOR)
+    before = registrar.table.read_with_cas_token(AOR)
     again = registrar.register(C1, C2 + b";q=0.5", now=NOW + later)
     assert (again.status, again.is_record_changed) == (status, False)
     if later == 0:
         assert again.headers == first.headers
-    assert registrar.table.read_with_commit_stamp(AOR) == before
+    assert registrar.table.read_with_cas_token(AOR) == before
 
 
 @pytest.mark.parametrize(
@@ -318,9 +318,9 @@ def test_retransmission_gets_the_same_response_and_writes_nothing(registrar, lat
 def test_same_cseq_with_different_contacts_is_out_of_order(registrar, lines):
     registrar.register(C1)
     registrar.register(C2, call_id=b"other")
-    before = registrar.table.read_with_commit_stamp(AOR)
+    before = registrar.table.read_with_cas_token(AOR)
     assert registrar.register(*lines).status == 500
-    assert registrar.table.read_with_commit_stamp(AOR) == before
+    assert registrar.table.read_with_cas_token(AOR) == before
 
 
 def test_retransmitted_remove_and_add_is_recognized(registrar):
@@ -488,7 +488,7 @@ def test_registration_after_expiry_counts_as_new(registrar):
     for cseq, now in enumerate((NOW, NOW + 100, NOW + 3700), 1):
         instance.save(register(C1, cseq=cseq), registrar.source, LISTENER, now * 1000)
     assert events == [1, 1]
-    assert registrar.bindings()[0].extension_fields[REGISTERED_SINCE_FIELD] == b"%d" % (NOW + 3700)
+    assert registrar.bindings()[0].optional_fields[REGISTERED_SINCE_FIELD] == b"%d" % (NOW + 3700)
 
 
 def test_versions_exceed_those_of_other_workers(registrar):

@@ -99,7 +99,7 @@ def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     assert collector.is_scanning
     for number in versions(table):
         key = b"gone%d@x" % number
-        table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
+        table.commit(key, table.read_with_cas_token(key)[1], None, 0, 0)
     assert (collector.scan_next_batch(0, 1), collector.is_scanning) == (0, False)
     for first in (1, 101):
         for number in range(first, first + SHARE + 2):
@@ -143,10 +143,10 @@ def test_record_changed_during_the_scan_is_kept(table):
         add_tombstone(table, number)
     collector = TombstoneCollector(table)
     scan = table.scan(0, 10 * CAPACITY)
-    _, commit_stamp = table.read_with_commit_stamp(b"gone1@x")
+    _, cas_token = table.read_with_cas_token(b"gone1@x")
     live = Binding(C1)
     live.replication_version, live.origin_node = 1, 7
-    assert commit_bindings(table, b"gone1@x", commit_stamp, [live])
+    assert commit_bindings(table, b"gone1@x", cas_token, [live])
     collector.table = TableOverride(table, scan=lambda *_: scan)  # a stale scan result
     assert collector.scan_next_batch(2, 10) == 0
     assert table.count_aors_and_bindings() == (1, 1)

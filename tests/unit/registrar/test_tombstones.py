@@ -6,7 +6,11 @@ import pytest
 
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
-from proxy.registrar.expire import BindingExpiryCutoffs, expire_bindings, standalone_expiry_cutoffs
+from proxy.registrar.expire import (
+    BindingExpiryCutoffs,
+    expire_bindings,
+    expiry_cutoffs_without_cluster,
+)
 from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN_FIELD, TOMBSTONE_FLAG
 from proxy.registrar.lookup import lookup
 from proxy.registrar.replica_merge import BindingsCodec, binding_merge_key
@@ -43,7 +47,7 @@ def tombstone_keys(registrar: Registrar) -> list[bytes]:
 
 
 def record(registrar: Registrar) -> bytes:
-    payload = registrar.table.read_with_commit_stamp(AOR)[0]
+    payload = registrar.table.read_with_cas_token(AOR)[0]
     assert payload is not None
     return payload
 
@@ -64,7 +68,7 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
     assert left.replication_version > before.replication_version
     assert left.call_id == left.user_agent == left.received == left.socket == b""
     assert lookup(node.table, AOR, "INVITE", NOW) == []
-    assert node.table.statistics_total == COUNT_INCREMENT_PER_UNREGISTERED_AOR
+    assert node.table.total_item_count == COUNT_INCREMENT_PER_UNREGISTERED_AOR
     assert CODEC.is_valid_body(record(node))
 
 
@@ -86,7 +90,7 @@ def test_every_change_gets_the_highest_version_in_the_record(node, change):
     """This holds even if the local clock is behind that of the previous writer."""
     node.register(contact(C1))
     woken = Binding(C2)
-    woken.extension_fields = {PUSH_TOKEN_FIELD: b"fcm  1"}
+    woken.optional_fields = {PUSH_TOKEN_FIELD: b"fcm  1"}
     node.editor.add_binding(AOR, woken, NOW, NOW * 1_000)
     node.register(contact(b"sip:gone@h", b";expires=0"), call_id=b"other", now=NOW + 500)
     before = max(binding.replication_version for binding in node.bindings())
@@ -111,10 +115,10 @@ def test_removing_one_of_two_contacts_keeps_the_other(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     result = node.register(contact(C1), b"Expires: 0", cseq=2)
     assert result.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
-    assert (live(node), tombstone_keys(node), node.table.statistics_total) == ([C2], [C1], 1)
+    assert (live(node), tombstone_keys(node), node.table.total_item_count) == ([C2], [C1], 1)
     refresh = node.register(contact(C2), cseq=3, now=NOW + 10)
     assert refresh.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
-    assert (live(node), tombstone_keys(node), node.table.statistics_total) == ([C2], [C1], 1)
+    assert (live(node), tombstone_keys(node), node.table.total_item_count) == ([C2], [C1], 1)
     # earlier than the live binding's expiry
     assert node.table.expires_at(AOR) == NOW + MIN_TOMBSTONE_AGE_S
     assert [binding.origin_node for binding in node.bindings()] == [7, 7]
@@ -252,7 +256,7 @@ def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
     (local,) = node.bindings()
     local.expires_at = NOW
     node.table.commit(
-        AOR, node.table.read_with_commit_stamp(AOR)[1], encode_bindings([local, remote]), NOW, 2
+        AOR, node.table.read_with_cas_token(AOR)[1], encode_bindings([local, remote]), NOW, 2
     )
     assert expire_bindings(node.table, AOR, BindingExpiryCutoffs(7, NOW, 5, 0)) == 1
     assert live(node) == [C1]
@@ -263,7 +267,7 @@ def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
 def test_standalone_server_drops_its_tombstones(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     node.register(contact(C1), b"Expires: 0", cseq=2)
-    assert expire_bindings(node.table, AOR, standalone_expiry_cutoffs(7, NOW)) == 0
+    assert expire_bindings(node.table, AOR, expiry_cutoffs_without_cluster(7, NOW)) == 0
     assert [binding.contact for binding in node.bindings()] == [C2]
 
 

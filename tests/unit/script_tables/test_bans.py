@@ -6,7 +6,11 @@ from ipaddress import ip_network
 
 from proxy.limits.source_keys import TrustedNetworks, parse_source_key
 from proxy.script_tables.bans import apply_ban_record
-from proxy.script_tables.record import PerNodeValue, ScriptTableRecord, encode_script_table_record
+from proxy.script_tables.record import (
+    NodeShareOfTableValue,
+    ScriptTableRecord,
+    encode_script_table_record,
+)
 from proxy.shm.flood_sources import FloodSourceTable
 
 WALL, NOW = 1_700_000_000_000, 50_000
@@ -18,8 +22,8 @@ def test_ban_lasts_until_expiry_or_lifting_and_skips_trusted_sources():
     )
     banned = ScriptTableRecord(
         node_values=(
-            PerNodeValue((4, 2), 1, WALL + 9, 1),
-            PerNodeValue((5, 1), 1, WALL + 60_000, 1),
+            NodeShareOfTableValue((4, 2), 1, WALL + 9, 1),
+            NodeShareOfTableValue((5, 1), 1, WALL + 60_000, 1),
         )
     )
     lifted = banned.as_tombstone((6, 1), WALL)
@@ -47,7 +51,9 @@ def test_ban_evicts_the_one_that_expires_first():
         None, 16, sampling_interval_ms=1_000, max_datagrams_per_interval=3, seed=7
     )
     for number, lasts_ms in enumerate((60_000, *range(1_000, 1_100))):
-        record = ScriptTableRecord(node_values=(PerNodeValue((4, 2), 1, WALL + lasts_ms, 1),))
+        record = ScriptTableRecord(
+            node_values=(NodeShareOfTableValue((4, 2), 1, WALL + lasts_ms, 1),)
+        )
         apply_ban_record(
             sources,
             TrustedNetworks([]),

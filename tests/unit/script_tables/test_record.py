@@ -10,16 +10,16 @@ from hypothesis import strategies as st
 
 from proxy.errors import CorruptRecord
 from proxy.limits.bounds import MAX_NODES_INCREMENTING_ONE_COUNTER, MAX_SCRIPT_TABLE_VALUE_BYTES
-from proxy.script_tables.codec import ScriptRecordCodec
+from proxy.script_tables.codec import KeyValueRecordCodec
 from proxy.script_tables.record import (
     NEVER_EXPIRES,
-    PerNodeValue,
+    NodeShareOfTableValue,
     ScriptTableRecord,
     decode_script_table_record,
     encode_script_table_record,
 )
 
-CODEC = ScriptRecordCodec()
+CODEC = KeyValueRecordCodec()
 NOW = 1_000_000
 
 
@@ -27,15 +27,15 @@ def version_at(at_ms: int, node: int) -> tuple[int, int]:
     return at_ms << 16, node
 
 
-def altered(part: PerNodeValue, **fields) -> PerNodeValue:
+def altered(part: NodeShareOfTableValue, **fields) -> NodeShareOfTableValue:
     names = ("version_at_creation", "change_count", "expires_at_ms", "value")
-    return PerNodeValue(**{name: getattr(part, name) for name in names} | fields)
+    return NodeShareOfTableValue(**{name: getattr(part, name) for name in names} | fields)
 
 
 def counted(
     record: ScriptTableRecord, node: int, by: int = 1, at_ms: int = NOW
 ) -> ScriptTableRecord:
-    return record.incremented(by, at_ms + 1_000, version_at(at_ms, node), at_ms)
+    return record.with_counter_incremented(by, at_ms + 1_000, version_at(at_ms, node), at_ms)
 
 
 def test_concurrent_increments_on_two_nodes_add_up():
@@ -112,12 +112,12 @@ def test_numeric_string_can_be_incremented():
 def test_change_discards_expired_and_replaced_parts():
     """No other node can bring back an expired or replaced part."""
     over, live = (
-        PerNodeValue(version_at(NOW - 9, 2), 1, NOW, 7),
-        PerNodeValue(version_at(NOW - 8, 3), 1, NOW + 9, 8),
+        NodeShareOfTableValue(version_at(NOW - 9, 2), 1, NOW, 7),
+        NodeShareOfTableValue(version_at(NOW - 8, 3), 1, NOW + 9, 8),
     )
     record, now = ScriptTableRecord((5, 1), 50, (over, live)), version_at(NOW, 1)
-    own = PerNodeValue(now, 1, NOW + 9, 2)
-    assert record.incremented(2, NOW + 1_000, now, NOW) == ScriptTableRecord(
+    own = NodeShareOfTableValue(now, 1, NOW + 9, 2)
+    assert record.with_counter_incremented(2, NOW + 1_000, now, NOW) == ScriptTableRecord(
         over.version_at_creation, 50, (live, own)
     )
     assert record.as_tombstone(now, NOW) == ScriptTableRecord(now, NOW + 9)
@@ -137,7 +137,8 @@ def test_change_discards_expired_and_replaced_parts():
 def test_record_lifetime_covers_all_of_its_parts():
     ends = NOW - 1, NOW, NOW + 5, NOW + 9, NOW + 7
     parts = tuple(
-        PerNodeValue(version_at(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1)
+        NodeShareOfTableValue(version_at(NOW - 9, node), 1, end, 1)
+        for node, end in enumerate(ends, 1)
     )
     record = ScriptTableRecord(node_values=parts)
     assert (
@@ -153,10 +154,10 @@ def test_record_lifetime_covers_all_of_its_parts():
 def test_latest_of_a_string_and_numbers_wins():
     """One node wrote a number without having seen the string, or the reverse."""
     text, early, late, own = (
-        PerNodeValue(version_at(NOW - 9, 1), 1, NOW + 9, b"x"),
-        PerNodeValue(version_at(NOW - 8, 1), 1, NOW + 5, 2),
-        PerNodeValue(version_at(NOW - 7, 1), 1, NOW + 7, 4),
-        PerNodeValue(version_at(NOW, 2), 1, NOW + 7, 1),
+        NodeShareOfTableValue(version_at(NOW - 9, 1), 1, NOW + 9, b"x"),
+        NodeShareOfTableValue(version_at(NOW - 8, 1), 1, NOW + 5, 2),
+        NodeShareOfTableValue(version_at(NOW - 7, 1), 1, NOW + 7, 4),
+        NodeShareOfTableValue(version_at(NOW, 2), 1, NOW + 7, 1),
     )
     record = ScriptTableRecord(node_values=(text, early, late))
     assert record.value(NOW) == 6
@@ -180,7 +181,7 @@ def test_nodes_agree_on_any_two_states_of_a_part():
     states = [(1, NOW, b"x"), (1, NOW, 7), (1, NOW + 1, 6), (70_000, NOW, 5)]  # later entries win
     bodies = [
         encode_script_table_record(
-            ScriptTableRecord(node_values=(PerNodeValue(version_at(NOW, 1), *state),))
+            ScriptTableRecord(node_values=(NodeShareOfTableValue(version_at(NOW, 1), *state),))
         )
         for state in states
     ]
@@ -192,7 +193,7 @@ def test_nodes_agree_on_any_two_states_of_a_part():
 
 def test_only_the_newest_parts_are_kept_when_too_many_nodes_count():
     parts = tuple(
-        PerNodeValue(version_at(NOW, node), 1, NOW, 1)
+        NodeShareOfTableValue(version_at(NOW, node), 1, NOW, 1)
         for node in range(1, MAX_NODES_INCREMENTING_ONE_COUNTER + 2)
     )
     many, last = (
@@ -228,7 +229,7 @@ def test_nodes_converge(steps):
         elif operation == "remove":
             nodes[node] = record.as_tombstone(version, now)
         elif operation == "count" and not isinstance(record.value(now), bytes):
-            nodes[node] = record.incremented(1, now + 1_000, version, now)
+            nodes[node] = record.with_counter_incremented(1, now + 1_000, version, now)
         elif operation != "count":
             value = b"text" if operation == "text" else 3
             nodes[node] = record.with_value(value, now + 1_000, version, now)
@@ -245,7 +246,7 @@ def test_nodes_converge(steps):
 
 def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
     body = encode_script_table_record(
-        ScriptTableRecord((0, 0), 0, (PerNodeValue(version_at(NOW, 1), 1, NOW, b"x"),))
+        ScriptTableRecord((0, 0), 0, (NodeShareOfTableValue(version_at(NOW, 1), 1, NOW, b"x"),))
     )
     remaining = [
         CODEC.copy_without_expired_entries(body, 1, NOW // 1_000 + later, 30, 0)
@@ -265,18 +266,18 @@ def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
 
 
 def test_live_and_removed_records_have_separate_fingerprints():
-    CODEC.compute_hashes_for_sync_check(
+    CODEC.compute_anti_entropy_checksums(
         encode_script_table_record(live := counted(ScriptTableRecord(), 1))
     )
     assert CODEC.live_data_fingerprint
     assert not CODEC.tombstone_fingerprint
-    CODEC.compute_hashes_for_sync_check(
+    CODEC.compute_anti_entropy_checksums(
         encode_script_table_record(live.as_tombstone(version_at(NOW + 1, 1), NOW + 1))
     )
     assert CODEC.tombstone_fingerprint
     assert not CODEC.live_data_fingerprint
     fingerprints = {
-        CODEC.live_and_tombstone_fingerprints(encode_script_table_record(record))
+        CODEC.data_and_tombstone_checksums(encode_script_table_record(record))
         for record in (live, counted(live, 1), counted(live, 2))
     }
     assert len(fingerprints) == 3, "each counter state has its own fingerprint"
@@ -287,8 +288,8 @@ def test_live_and_removed_records_have_separate_fingerprints():
 
 def test_impossible_records_are_rejected():
     one, two = (
-        PerNodeValue(version_at(NOW, 1), 1, 5, b"x"),
-        PerNodeValue(version_at(NOW, 2), 1, 5, b"x" * MAX_SCRIPT_TABLE_VALUE_BYTES),
+        NodeShareOfTableValue(version_at(NOW, 1), 1, 5, b"x"),
+        NodeShareOfTableValue(version_at(NOW, 2), 1, 5, b"x" * MAX_SCRIPT_TABLE_VALUE_BYTES),
     )
     assert decode_script_table_record(
         encode_script_table_record(ScriptTableRecord((0, 0), 9, (one, two)))
@@ -313,7 +314,7 @@ def test_impossible_records_are_rejected():
 @given(st.binary(max_size=80))
 def test_random_bytes_are_either_valid_or_rejected(body):
     if CODEC.is_valid_body(body):
-        CODEC.compute_hashes_for_sync_check(body)
+        CODEC.compute_anti_entropy_checksums(body)
         assert CODEC.merge(body, body) is body
         assert (
             encode_script_table_record(decode_script_table_record(body))
@@ -326,12 +327,15 @@ def test_random_bytes_are_either_valid_or_rejected(body):
 
 def test_increment_can_restart_the_expiry_of_the_own_part():
     shared = counted(ScriptTableRecord(), 1).merged_with(counted(ScriptTableRecord(), 2, by=40))
-    later = shared.incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW + 1, True)
+    later = shared.with_counter_incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW + 1, True)
     assert [later.value(NOW + ms) for ms in (999, 1_000, 5_000)] == [42, 2, None]
     assert shared.merged_with(later) == later
-    joined = shared.incremented(7, NOW + 5_000, version_at(NOW + 1, 3), NOW + 1, True)
+    joined = shared.with_counter_incremented(7, NOW + 5_000, version_at(NOW + 1, 3), NOW + 1, True)
     assert joined.value(NOW + 4_999) == 7
     text = ScriptTableRecord().with_value(b"5", NOW + 9, version_at(NOW, 1), NOW)
     assert (
-        text.incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW, True).value(NOW + 4_999) == 6
+        text.with_counter_incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW, True).value(
+            NOW + 4_999
+        )
+        == 6
     )

@@ -11,19 +11,19 @@ from proxy.limits import counters as counter_ids
 from proxy.limits.bounds import MAX_SCRIPT_TABLE_KEY_BYTES, MAX_SCRIPT_TABLE_VALUE_BYTES
 from proxy.script_tables.record import (
     NEVER_EXPIRES,
-    PerNodeValue,
+    NodeShareOfTableValue,
     ScriptTableRecord,
     decode_script_table_record,
     encode_script_table_record,
 )
 from proxy.script_tables.table import (
+    KeyValueTableContext,
     ScriptTable,
-    ScriptTableContext,
     delete_expired_records,
     write_record_evicting_if_full,
 )
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.versions.hlc import HybridClock
 
 
@@ -33,8 +33,8 @@ class Bench:
     def __init__(self, directory: Path, capacity: int = 100, seconds: int = 60) -> None:
         self.now_ms = 1_700_000_000_000
         self.counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
-        self.records = ScriptRecordStore.create(str(directory / "x.table"), capacity, seed=7)
-        writer = ScriptTableContext(1, HybridClock(), lambda: self.now_ms, self.counters)
+        self.records = SharedKeyValueStore.create(str(directory / "x.table"), capacity, seed=7)
+        writer = KeyValueTableContext(1, HybridClock(), lambda: self.now_ms, self.counters)
         self.table = ScriptTable("x", self.records, seconds, writer)
 
     def sweep(self) -> int:
@@ -88,12 +88,12 @@ def test_entry_lifetimes(bench):
     bench.now_ms += 1
     assert table.get("usual") is None
     assert bench.sweep() == 1
-    assert (bench.records.statistics_total, bench.records.expires_at(b"x\0ever")) == (
+    assert (bench.records.total_item_count, bench.records.expires_at(b"x\0ever")) == (
         1,
         NEVER_EXPIRES,
     )
     table.remove("ever")
-    assert bench.records.statistics_total == 0  # although a record still exists
+    assert bench.records.total_item_count == 0  # although a record still exists
     assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, (
         "the tombstone is checked again at that time"
     )
@@ -116,8 +116,8 @@ def test_incrementing_a_numeric_string_keeps_its_expiry(bench):
         None,
     )
     parts = (
-        PerNodeValue((1, 2), 1, bench.now_ms + 9, b"before"),
-        PerNodeValue((2, 3), 1, bench.now_ms + 7, b"last"),
+        NodeShareOfTableValue((1, 2), 1, bench.now_ms + 9, b"before"),
+        NodeShareOfTableValue((2, 3), 1, bench.now_ms + 7, b"last"),
     )
     bench.records.commit(
         b"x\0b",
@@ -130,7 +130,10 @@ def test_incrementing_a_numeric_string_keeps_its_expiry(bench):
 
 
 def test_number_lives_as_long_as_its_longest_lived_part(bench):
-    parts = PerNodeValue((1, 2), 1, NEVER_EXPIRES, 4), PerNodeValue((2, 3), 1, bench.now_ms, 5)
+    parts = (
+        NodeShareOfTableValue((1, 2), 1, NEVER_EXPIRES, 4),
+        NodeShareOfTableValue((2, 3), 1, bench.now_ms, 5),
+    )
     assert write_record_evicting_if_full(
         bench.records,
         b"x\0a",
@@ -179,9 +182,9 @@ def test_write_is_retried_after_a_concurrent_change(bench):
         return others.pop().increment("a") and bench.now_ms if others else bench.now_ms
 
     local = ScriptTable(
-        "x", bench.records, 60, ScriptTableContext(2, HybridClock(), now_ms, bench.counters)
+        "x", bench.records, 60, KeyValueTableContext(2, HybridClock(), now_ms, bench.counters)
     )
-    assert (local.increment("a"), bench.table.get("a"), bench.records.statistics_total) == (
+    assert (local.increment("a"), bench.table.get("a"), bench.records.total_item_count) == (
         10,
         10,
         1,
@@ -206,9 +209,9 @@ def test_corrupt_record_is_swept(bench):
     bench.records.commit(b"x\0torn", 0, b"\xff" * 40, bench.now_ms - 1, 1)
     assert bench.table.get("torn") is None
     assert bench.sweep() == 1
-    _, commit_stamp = bench.records.read_with_commit_stamp(b"x\0whole")
+    _, cas_token = bench.records.read_with_cas_token(b"x\0whole")
     assert write_record_evicting_if_full(
-        bench.records, b"x\0whole", commit_stamp, None, bench.counters
+        bench.records, b"x\0whole", cas_token, None, bench.counters
     ), "replication can still delete a record"
     assert bench.records.count == 0
 
@@ -224,16 +227,16 @@ def test_expired_entry_is_kept_for_the_peer_grace_period(bench):
 
 
 def test_entry_set_during_the_sweep_is_kept(bench):
-    class Overtaken(ScriptRecordStore):
-        def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-            snapshot = super().read_with_commit_stamp(key)
+    class Overtaken(SharedKeyValueStore):
+        def read_with_cas_token(self, key: bytes) -> tuple[bytes | None, int]:
+            snapshot = super().read_with_cas_token(key)
             bench.table.setdefault("a", 2)  # by another process
             return snapshot
 
     bench.table.set("a", 1)
     bench.now_ms += 60_000
     delete_expired_records(
-        Overtaken.from_arena(bench.records.arena), (1, 0, 0), bench.now_ms, lambda: None
+        Overtaken.from_shared_memory(bench.records.arena), (1, 0, 0), bench.now_ms, lambda: None
     )
     assert bench.table.get("a") == 2
 

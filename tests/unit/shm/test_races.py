@@ -25,15 +25,20 @@ from proxy.limits.algorithms import (
 )
 from proxy.shm import slabs
 from proxy.shm.arena import BUSY, Arena
-from proxy.shm.change_reader import STALLED_WRITER_TIMEOUT_MS, ChangeReader, make_table_change
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.change_reader import (
+    STALLED_WRITER_TIMEOUT_MS,
+    TableChangeLogReader,
+    make_change_log_entry,
+)
+from proxy.shm.changes import ChangeLogRingBuffer
+from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EventRing
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import FlowTable
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
-from proxy.shm.inbox import Inbox
+from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_REPLAYED, NonceTable
@@ -41,12 +46,11 @@ from proxy.shm.outbox import EventOutbox, UndeliveredEvent
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_counts import ProfileCountTracker
-from proxy.shm.profile_table import ProfileTable
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.profile_table import DialogProfileTable
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
 from proxy.shm.repair import check_hash_table_consistency, reclaim_leaked_slots
 from proxy.shm.shared_byte_string import SharedByteString
-from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from tests.support.shm.processes import run, spawn, wait
 from tests.support.shm.table_records import fill
@@ -55,7 +59,7 @@ pytestmark = pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --
 
 STORES = ("put", "add", "swap", "claim", "unlock")
 LOADS = ("equals", "copy", "unchanged")
-TIMING = RateLimitTiming(is_limit_per_interval_not_second=True)
+TIMING = RateLimitIntervals(is_limit_per_interval_not_second=True)
 NOW = 1_000
 TRUNK, COLLIDING = b"trunk", b"p373"  # these hash to the same slot
 OLD, NEW, FOREIGN = b"old" * 20, b"new" * 20, b"foe" * 20
@@ -121,7 +125,7 @@ class Other:
 
 
 def put(location: LocationTable, key: bytes, payload: bytes | None) -> None:
-    assert location.commit(key, location.read_with_commit_stamp(key)[1], payload, 1_000, 1)
+    assert location.commit(key, location.read_with_cas_token(key)[1], payload, 1_000, 1)
 
 
 @pytest.fixture
@@ -152,7 +156,7 @@ def unrelated_keys(location: LocationTable) -> list[bytes]:
 
 
 def read(location: LocationTable) -> bytes | None:
-    return location.read_with_commit_stamp(b"alice")[0]
+    return location.read_with_cas_token(b"alice")[0]
 
 
 def scan(location: LocationTable) -> bytes | None:
@@ -199,10 +203,10 @@ class AlwaysLosingArena(InterruptingArena):
 
 def test_reader_that_always_loses_the_race_falls_back_to_the_lock(location):
     put(location, b"alice", OLD)
-    expected = location.read_with_commit_stamp(b"alice"), scan(location)
+    expected = location.read_with_cas_token(b"alice"), scan(location)
     use(location, AlwaysLosingArena(location.arena, (), 0))
-    assert (location.read_with_commit_stamp(b"alice"), scan(location)) == expected
-    assert location.read_with_commit_stamp(b"bob") == (None, 0)
+    assert (location.read_with_cas_token(b"alice"), scan(location)) == expected
+    assert location.read_with_cas_token(b"bob") == (None, 0)
 
 
 class AlwaysBusyArena(InterruptingArena):
@@ -219,7 +223,10 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     for number in range(stored):
         put(table, b"%d" % number, None)
     size_class = table.slabs.page_size_class(0)
-    assert run(lambda: [table.slabs.lock_free_list(size_class, index) for index in range(4)]) == 0
+    assert (
+        run(lambda: [table.slabs.acquire_free_list_lock(size_class, index) for index in range(4)])
+        == 0
+    )
     use(table, AlwaysBusyArena(arena, (), 0))
     assert fill(table, payload) == stored
     for _ in range(4):  # uses the last slot of each list; none can be freed
@@ -227,14 +234,14 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     with pytest.raises(TableFull):
         put(table, b"0", payload)
     use(table, arena)
-    assert (reclaim_leaked_slots(table, 1_000_000), table.recovered_abandoned_lock_count) == (4, 4)
+    assert (reclaim_leaked_slots(table, 1_000_000), table.lock_recovery_count) == (4, 4)
 
 
 def test_record_written_during_a_check_is_not_reported_as_leaked(location):
     """One record is added after the chains were scanned; another is also removed after the
     lists.
     """
-    acquire = location.slabs.lock_free_list
+    acquire = location.slabs.acquire_free_list_lock
 
     def acquire_late(size_class: int, free_list: int) -> int:
         if free_list == 0 and size_class < 2:
@@ -242,7 +249,7 @@ def test_record_written_during_a_check_is_not_reported_as_leaked(location):
             put(location, b"%d" % size_class, OLD * (1 + 9 * size_class))
         return int(acquire(size_class, free_list))
 
-    location.slabs.lock_free_list = acquire_late
+    location.slabs.acquire_free_list_lock = acquire_late
     report = check_hash_table_consistency(location)
     assert (report.errors, report.leaked_slots) == ([], 0)
 
@@ -277,7 +284,7 @@ def test_scavenger_never_reclaims_a_slot_in_use(location, other, case):
         report = check_hash_table_consistency(location)
         assert (report.errors, report.leaked_slots) == ([], 0)
         assert sorted(
-            key for key in (b"bob", *names) if location.read_with_commit_stamp(key)[0]
+            key for key in (b"bob", *names) if location.read_with_cas_token(key)[0]
         ) == sorted(expected)
     assert store > 10
 
@@ -300,7 +307,7 @@ def interleavings(
             with suppress(LockTimeout):
                 results.append(second(table))
 
-        other = type(table).from_arena(table.arena)
+        other = type(table).from_shared_memory(table.arena)
         table.arena.lock_wait_ns = 0
         arena = interrupted(other, ("",), access_number)
         arena.interrupt = run_second
@@ -317,18 +324,18 @@ def interleavings(
 def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
     """This holds while the consumer rewinds to the start of the ring."""
 
-    def make() -> Inbox:
-        inbox = Inbox.create(size=1 << 18)
+    def make() -> InterProcessQueue:
+        inbox = InterProcessQueue.create(size=1 << 18)
         for number in range(150):
             inbox.push(1, b"a", number, bytes(1_000))
         assert len(inbox.pop_batch(150)) == 150
         return inbox
 
-    def rest(inbox: Inbox) -> tuple[list[Any], bool]:
+    def rest(inbox: InterProcessQueue) -> tuple[list[Any], bool]:
         return inbox.pop_batch(9), inbox.request_wakeup()
 
-    def push(inbox: Inbox) -> tuple[bool, int]:
-        return inbox.push(1, b"", 7, b""), inbox.wakeup_request_id()
+    def push(inbox: InterProcessQueue) -> tuple[bool, int]:
+        return inbox.push(1, b"", 7, b""), inbox.pending_wakeup_id()
 
     for inbox, (messages, sleeps), (is_queued, wakes) in interleavings(make, rest, push):
         assert not sleeps or messages or not is_queued or wakes
@@ -336,31 +343,31 @@ def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
 
 
 def test_change_at_any_moment_is_seen_or_wakes_the_reader():
-    def change(ring: TableChangeRing) -> bool:
+    def change(ring: ChangeLogRingBuffer) -> bool:
         return ring.append_change(5, b"alice") > 0 and ring.is_reader_sleeping(2)
 
-    def rest(ring: TableChangeRing) -> bool:
+    def rest(ring: ChangeLogRingBuffer) -> bool:
         return ring.request_reader_wakeup(2, 65_536)
 
-    for ring, sleeps, wakes in interleavings(TableChangeRing.create, rest, change, 3):
+    for ring, sleeps, wakes in interleavings(ChangeLogRingBuffer.create, rest, change, 3):
         assert wakes or not sleeps
         assert ring.is_reader_sleeping(2) == sleeps
 
 
-def members(*keys: bytes) -> ProfileTable:
-    table = ProfileTable.create(None, 16, 16)
+def members(*keys: bytes) -> DialogProfileTable:
+    table = DialogProfileTable.create(None, 16, 16)
     for key in keys:
         assert table.add_dialog_within_limit(key, b"0" * 16, 7, 0, NOW)
     return table
 
 
-def give_away(table: ProfileTable, to: int = 3) -> None:
-    table.remove_member(TRUNK, b"0" * 16, NOW)
+def give_away(table: DialogProfileTable, to: int = 3) -> None:
+    table.remove_dialog_from_profile(TRUNK, b"0" * 16, NOW)
     for number in range(to):
         table.add_dialog_within_limit(COLLIDING, bytes([number]) * 16, 7, 0, NOW)
 
 
-def size(table: ProfileTable) -> int:
+def size(table: DialogProfileTable) -> int:
     return table.member_count(TRUNK, NOW)
 
 
@@ -467,7 +474,7 @@ def texts(make: Callable[[], Any], write: Callable[[Any, bytes], object], read: 
 CHANGES: dict[str, tuple[Callable[[], Any], Action, Action]] = {
     "a page": texts(SharedByteString.create, SharedByteString.write, SharedByteString.read),
     "rows": texts(
-        lambda: SharedRowLists.create(None, 1, 1_000),
+        lambda: SharedDatabaseTableCache.create(None, 1, 1_000),
         lambda page, text: page.publish_encoded_rows(0, text),
         lambda page: (page.read_encoded_rows(0) or (0, OLD))[1],  # None while it is being changed
     ),
@@ -489,7 +496,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Action, Action]] = {
             CHANGES["a connection reuses a slot"][1],
         ),
         lambda table: table.mark_half_closed(0),
-        lambda table: table.accepts_responses(8),
+        lambda table: table.can_send_responses(8),
     ),
     "a process begins": (
         lambda: ProcessTable.create(None, 2, 3),
@@ -511,11 +518,11 @@ def test_concurrent_reader_sees_the_old_or_the_new_state(case, reads_first):
         assert results[not reads_first] in (was, observe(table))
 
 
-def known_groups(table: ProfileTable) -> Callable[[], Any]:
+def known_groups(table: DialogProfileTable) -> Callable[[], Any]:
     counts, reported = ProfileCountTracker(table), {}
 
     def observe() -> dict[bytes, int]:
-        reported.update(counts.changed_counts())
+        reported.update(counts.changed_dialog_counts())
         return {key: count for key, count in reported.items() if count}
 
     return observe
@@ -523,7 +530,7 @@ def known_groups(table: ProfileTable) -> Callable[[], Any]:
 
 def drain(workers: WorkerTable) -> None:
     workers.set_command(0, WorkerCommand.DRAIN)
-    workers.increment_commands_version()
+    workers.increment_command_number()
 
 
 @pytest.mark.parametrize(
@@ -575,7 +582,7 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
         assert {source for source, _ in sources.list_bans(NOW)} <= {banned}
 
 
-def deliver(past: History) -> list[UndeliveredEvent]:
+def deliver(past: CallAndRegistrationHistory) -> list[UndeliveredEvent]:
     """Return the waiting events; those that evicted them must appear all or not at all."""
     pending_events = EventOutbox(past.ring_buffer).pending_events(9)
     return [] if pending_events and pending_events[0].text.startswith(b"\xff") else pending_events
@@ -596,19 +603,22 @@ def test_event_evicted_while_being_read_is_complete_or_absent(observe):
 
     def make() -> EventRing:
         return apply_all(
-            History.create(None, MIN_FILE_BYTES), *(partial(add, event) for event in events)
+            CallAndRegistrationHistory.create(None, MIN_FILE_BYTES),
+            *(partial(add, event) for event in events),
         ).ring_buffer
 
-    def add(event: HistoryEvent, past: History) -> None:
+    def add(event: HistoryEvent, past: CallAndRegistrationHistory) -> None:
         past.add(event)
 
     def displace(ring: EventRing) -> None:
         for _ in range(600):
             ring.append(b"\xff" * 999, 1, 1, 1, 1)
 
-    complete = observe(History(make()))
+    complete = observe(CallAndRegistrationHistory(make()))
     assert len(complete) == 2
-    for _, seen, _ in interleavings(make, lambda ring: observe(History(ring)), displace, 9):
+    for _, seen, _ in interleavings(
+        make, lambda ring: observe(CallAndRegistrationHistory(ring)), displace, 9
+    ):
         assert seen in (complete, complete[:1], [])
 
 
@@ -627,11 +637,11 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
         def action(table: LocationTable) -> bool:
             for name in others:
                 put(table, name, payload)
-            return table.commit(b"alice", commit_stamp, payload, 1_000, 1)
+            return table.commit(b"alice", cas_token, payload, 1_000, 1)
 
         return action
 
-    commit_stamp, names = make().stamp_of_last_written_record, unrelated_keys(make())
+    cas_token, names = make().cas_token_of_last_written_record, unrelated_keys(make())
     for table, *results in interleavings(
         make, replace(NEW * 400), replace(FOREIGN * 400, *names), 30
     ):
@@ -650,18 +660,18 @@ def test_skipped_change_entry_is_written_again(key):
     was_interrupted, access_number = True, 0
     while was_interrupted:
         access_number += 1
-        ring = TableChangeRing.create()
-        reader, other = ChangeReader(ring), Other(ring)
+        ring = ChangeLogRingBuffer.create()
+        reader, other = TableChangeLogReader(ring), Other(ring)
         was_interrupted = other.begin(
             access_number, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64")
         )
         table_changes = [
-            *reader.read_changes(9, 0),
-            *reader.read_changes(9, STALLED_WRITER_TIMEOUT_MS),
+            *reader.encode_unread_changes(9, 0),
+            *reader.encode_unread_changes(9, STALLED_WRITER_TIMEOUT_MS),
         ]
         other.resume()
-        assert [*table_changes, *reader.read_changes(9, STALLED_WRITER_TIMEOUT_MS)] == [
-            make_table_change(5, key)
+        assert [*table_changes, *reader.encode_unread_changes(9, STALLED_WRITER_TIMEOUT_MS)] == [
+            make_change_log_entry(5, key)
         ]
         assert not reader.has_missed_changes
     assert access_number > 4
@@ -671,23 +681,23 @@ def test_skipped_change_entry_is_written_again(key):
 def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
     """Neither its own change nor those that now occupy its position are lost unnoticed."""
     for access_number in itertools.count(1):
-        ring = TableChangeRing.create(units=64)
-        reader, changes = ChangeReader(ring), []
+        ring = ChangeLogRingBuffer.create(slot_count=64)
+        reader, changes = TableChangeLogReader(ring), []
 
         def go_round(ring: Any = ring, reader: Any = reader, changes: Any = changes) -> None:
             for number in range(64):
                 ring.append_change(1, b"%d" % number)
                 if number < 60:
-                    changes += reader.read_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
+                    changes += reader.encode_unread_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
 
-        writer = TableChangeRing.from_arena(ring.arena)
+        writer = ChangeLogRingBuffer.from_shared_memory(ring.arena)
         arena = interrupted(writer, ("",), access_number)
         arena.interrupt = go_round
         writer.append_change(5, key)
         if arena.left > 0:
             break
         for number in range(64, 70):
-            changes += reader.read_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
+            changes += reader.encode_unread_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
         assert reader.has_missed_changes or len({change.key for change in changes}) == 65
     assert access_number > 4
 
@@ -700,10 +710,10 @@ def test_profile_sweep_spares_a_member_that_is_joining(case):
     was_interrupted, store = True, 0
     while was_interrupted:
         store += 1
-        members = ProfileTable.create(None, 16, 16)
+        members = DialogProfileTable.create(None, 16, 16)
         for number in range(before):
             assert members.add_dialog_within_limit(key, bytes([number]) * 16, 7, 0, now)
-        change = members.add_dialog_within_limit if after else members.remove_member
+        change = members.add_dialog_within_limit if after else members.remove_dialog_from_profile
         arguments = (key, bytes([before]) * 16, 7, 0, now) if after else (key, bytes(16), now)
         other, acquire = Other(members), members._lock_stripe
         was_interrupted = other.begin(store, partial(change, *arguments))
@@ -714,7 +724,7 @@ def test_profile_sweep_spares_a_member_that_is_joining(case):
 
         members._lock_stripe = acquire_late
         for member in range(members.member_slot_count):
-            members.free_member_slot_left_by_crash(member)
+            members.reclaim_slot_leaked_by_crash(member)
         members.free_empty_entries(0, members.profile_entry_capacity, now)
         members._lock_stripe = acquire
         other.resume()

@@ -143,7 +143,7 @@ def test_forwarded_request_changes_only_what_it_must():
 def test_forwarded_request_sets_max_forwards(line, max_forwards, left):
     request = parse(REGISTER.replace(b"Max-Forwards: 70\r\n", line))
     sent = build_forwarded_request(
-        request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", max_forwards, insert=b"A: b\r\n"
+        request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", max_forwards, added_headers=b"A: b\r\n"
     )
     assert parse(sent).max_forwards == left
     assert sent.startswith(b"REGISTER sip:x SIP/2.0\r\n" + OUR_VIA + b"A: b\r\n")

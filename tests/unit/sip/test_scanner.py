@@ -14,11 +14,11 @@ from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.sip.scanner import (
     DATAGRAM_KIND_STUN,
+    can_any_worker_handle_request,
     classify_datagram,
     datagram_call_id_hash,
     find_call_id_offsets,
     hash_call_id,
-    is_stateless_request,
 )
 from proxy.sip.stun import stun_binding_response
 from tests.support.pure_twin import load_pure
@@ -131,7 +131,7 @@ def test_other_stun_messages_get_no_response(data):
     ],
 )
 def test_stateless_requests_are_recognized(start, is_stateless):
-    assert is_stateless_request(start) is is_stateless
+    assert can_any_worker_handle_request(start) is is_stateless
 
 
 # Allowed bytes at every position; long loops process sixteen bytes at a time.

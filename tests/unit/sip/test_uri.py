@@ -2,7 +2,7 @@ import pytest
 
 from proxy.errors import BadMessage
 from proxy.limits.bounds import MAX_AOR_BYTES, MAX_SIP_URI_BYTES
-from proxy.sip.grammar import as_bytes, as_text
+from proxy.sip.grammar import as_bytes, ensure_str
 from proxy.sip.uri import (
     aor_key,
     aor_key_of_version_0_1_0,
@@ -161,7 +161,7 @@ def test_aor_length_is_limited(user):
 
 def test_escape_round_trip():
     all_bytes = bytes(range(256))
-    assert as_bytes(as_text(all_bytes)) == all_bytes
+    assert as_bytes(ensure_str(all_bytes)) == all_bytes
     assert escape_user(b"*21#") == b"*21%23"
     escaped = escape_user(all_bytes)
     assert parse_uri(b"sip:" + escaped + b"@h").user == escaped

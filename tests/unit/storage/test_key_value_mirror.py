@@ -107,7 +107,7 @@ def test_consistent_store_is_not_rewritten(make_network, server):
     network.settle()
     written = len(server.primary.written)
     for node in network.nodes:
-        node.mirror.queue_all_records()
+        node.mirror.queue_all_records_for_writing()
     network.settle()
     assert len(server.primary.written) == written
 
@@ -129,11 +129,11 @@ def test_expired_contact_is_not_resurrected(make_network, server):
     put(server, short, long)
     for node in (one, other, one, other):
         assert node.write()
-        node.mirror.queue_all_records()
+        node.mirror.queue_all_records_for_writing()
     assert len(server.primary.written) == 1
-    assert [
-        each.contact for each in decode_bindings(one.table.read_with_commit_stamp(ALICE)[0])
-    ] == [long.contact]
+    assert [each.contact for each in decode_bindings(one.table.read_with_cas_token(ALICE)[0])] == [
+        long.contact
+    ]
 
 
 @pytest.mark.parametrize(("ahead_s", "is_accepted"), [(80_000, True), (90_000, False)])
@@ -168,7 +168,7 @@ def test_loaded_node_scans_another_store_in_the_background(make_network):
         network.register(node, user, True, "<sip:a@192.0.2.7>")
     node.mirror.reconcile_with_database()
     assert not node.mirror.continue_rescan()
-    node.mirror.enter_standby()
+    node.mirror.stop_writing_to_database()
     assert not node.mirror.is_in_sync
     node.mirror.reconcile_with_database()
     assert node.mirror.is_in_sync
@@ -282,7 +282,7 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     )
     other.mirror.flush()
     other.table.commit(
-        b"u1@example.com", other.table.read_with_commit_stamp(b"u1@example.com")[1], None, 0, 0
+        b"u1@example.com", other.table.read_with_cas_token(b"u1@example.com")[1], None, 0, 0
     )
     network.register(other, "after", True, "<sip:a@192.0.2.7>")
     other.mirror.keys_to_write = {b"u1@example.com": None, **other.mirror.keys_to_write}  # expired
@@ -351,7 +351,7 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
     other.mirror.poll_remote_changes()
     contacts = {
         binding.contact
-        for binding in decode_bindings(other.table.read_with_commit_stamp(b"u0@example.com")[0])
+        for binding in decode_bindings(other.table.read_with_cas_token(b"u0@example.com")[0])
     }
     assert contacts == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
 
@@ -428,7 +428,7 @@ def test_store_that_rejects_writes_is_down_until_a_write_succeeds(server, log, l
     with pytest.raises(DatabaseUnavailable, match="cut off"):
         store.run_operation(store.change_feed_end_position)
     errors = (OSError(), OSError("a\nb."), OSError("c" * 301))
-    assert [*map(record_store.store_error_text, errors)] == ["OSError", "a b", "c" * 300]
+    assert [*map(record_store.format_store_error, errors)] == ["OSError", "a b", "c" * 300]
 
 
 @pytest.mark.parametrize("is_held", [False, True])
@@ -455,9 +455,9 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
     }
     assert contacts == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
     assert (node.write(), node.table.count) == (True, 1)
-    commit_stamp = node.table.read_with_commit_stamp(ALICE)[1]
-    put(server, over, *decode_bindings(node.table.read_with_commit_stamp(ALICE)[0])), node.write()
-    assert node.table.read_with_commit_stamp(ALICE)[1] == commit_stamp, "nothing has changed"
+    cas_token = node.table.read_with_cas_token(ALICE)[1]
+    put(server, over, *decode_bindings(node.table.read_with_cas_token(ALICE)[0])), node.write()
+    assert node.table.read_with_cas_token(ALICE)[1] == cas_token, "nothing has changed"
     started_at = time.time()
     network.register(node, "alice", False, "*"), node.write()
     assert ends[-1] >= started_at + 7_200
@@ -483,7 +483,11 @@ def test_store_is_not_queried_for_known_records(make_network, server):
     assert node.counts["heartbeat_without_reload"] == 2, (
         "one write, and one read of the change feed"
     )
-    node.mirror.enter_standby(), node.mirror.reconcile_with_database(), node.finish_scan()
+    (
+        node.mirror.stop_writing_to_database(),
+        node.mirror.reconcile_with_database(),
+        node.finish_scan(),
+    )
     put(server, contact(b"b", 9, 900), key=b"bob@example.com")
     assert node.mirror.reconcile_with_database() == 1, (
         "the store is active again, and is read at once"

@@ -13,24 +13,24 @@ from proxy.storage.provisioned import (
     MAX_BIGINT,
     RECORD_KEY_COLUMNS,
     SYNC_BUCKET_COUNT,
-    ProvisionedRecordIndex,
     ProvisionedRecordState,
-    bucket_id_range,
+    ProvisioningChecksumIndex,
     combine_checksums,
     initial_record_version,
     is_mass_deletion,
     next_record_version,
     record_id_for_key,
+    record_id_range_of_bucket,
     row_checksum,
 )
 from proxy.storage.row_messages import (
     ALL_ROWS_HASH_ANNOUNCEMENT,
     ROW_SYNC_REQUEST,
     ROW_SYNC_RESPONSE,
+    DatabaseSyncResponse,
     ProvisionedRecord,
-    RowSyncResponse,
-    decode_row_sync_message,
-    encode_all_rows_hash_announcement,
+    decode_database_sync_message,
+    encode_checksum_announcement,
     encode_sync_request,
     encode_sync_response,
     table_names_hash,
@@ -39,8 +39,8 @@ from proxy.storage.row_messages import (
 ALICE = record_id_for_key("subscriber", ["alice", "example.com"])
 
 
-def index_with(*states: tuple[int, ProvisionedRecordState]) -> ProvisionedRecordIndex:
-    index = ProvisionedRecordIndex(DEFAULT_REPLICATED_TABLES)
+def index_with(*states: tuple[int, ProvisionedRecordState]) -> ProvisioningChecksumIndex:
+    index = ProvisioningChecksumIndex(DEFAULT_REPLICATED_TABLES)
     for number, state in states:
         index.set_record_state("subscriber", number, state)
     return index
@@ -78,13 +78,13 @@ def test_nodes_with_the_same_rows_have_equal_digests():
     other = index_with(
         (ALICE, ProvisionedRecordState(1, 5, 5)), (9, ProvisionedRecordState(2, 4, 4))
     )
-    assert one.root_hash != other.root_hash
+    assert one.overall_checksum != other.overall_checksum
     assert [*other.differing_buckets(one.bucket_checksums, 0)] == sorted({ALICE >> 51, 9 >> 51})
     # this database stores it differently
     other.set_record_state("subscriber", ALICE, ProvisionedRecordState(8, 7, 6))
     # removed; the other node never had it
     other.set_record_state("subscriber", 9, ProvisionedRecordState(5, 0, 0))
-    assert one.root_hash == other.root_hash
+    assert one.overall_checksum == other.overall_checksum
 
 
 def test_buckets_differ_by_record_key_and_content():
@@ -164,7 +164,7 @@ def test_checksums_match_those_of_other_versions():
 
 
 def test_each_number_is_in_one_bucket():
-    edges = [bucket_id_range(bucket) for bucket in range(SYNC_BUCKET_COUNT)]
+    edges = [record_id_range_of_bucket(bucket) for bucket in range(SYNC_BUCKET_COUNT)]
     assert (edges[0][0], edges[-1][1]) == (0, 2**63 - 1)
     assert all(one[1] + 1 == other[0] for one, other in pairwise(edges))
 
@@ -174,18 +174,18 @@ def test_messages_round_trip():
     mark = table_names_hash(DEFAULT_REPLICATED_TABLES)
     rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
     record = ProvisionedRecord("t", ["Alice ", "example.com", "", "5060", "udp"], 3, 7, rows)
-    response = RowSyncResponse({"t": [*"abcdefghijkl"]}, [record], SYNC_BUCKET_COUNT - 1)
-    assert decode_row_sync_message(encode_all_rows_hash_announcement(mark, 5)) == (
+    response = DatabaseSyncResponse({"t": [*"abcdefghijkl"]}, [record], SYNC_BUCKET_COUNT - 1)
+    assert decode_database_sync_message(encode_checksum_announcement(mark, 5)) == (
         ALL_ROWS_HASH_ANNOUNCEMENT,
         mark,
         5,
     )
-    assert decode_row_sync_message(encode_sync_request(mark, SYNC_BUCKET_COUNT - 1, sums)) == (
+    assert decode_database_sync_message(encode_sync_request(mark, SYNC_BUCKET_COUNT - 1, sums)) == (
         ROW_SYNC_REQUEST,
         mark,
         (SYNC_BUCKET_COUNT - 1, sums),
     )
-    assert decode_row_sync_message(encode_sync_response(mark, response)) == (
+    assert decode_database_sync_message(encode_sync_response(mark, response)) == (
         ROW_SYNC_RESPONSE,
         mark,
         response,
@@ -199,11 +199,11 @@ def test_messages_round_trip():
 
 def test_values_are_sent_in_a_form_that_databases_accept():
     row = [datetime.fromisoformat("2026-01-02T03:04:05"), Decimal("0.50"), b"a\xff"]
-    sent = RowSyncResponse(
+    sent = DatabaseSyncResponse(
         {"t": ["a", "b", "c"]}, [ProvisionedRecord("t", [7], MAX_BIGINT, MAX_BIGINT, [row])], 0
     )
     plain = ["2026-01-02 03:04:05", "0.50", "a\ufffd"]
-    assert decode_row_sync_message(encode_sync_response(1, sent))[2].records == [
+    assert decode_database_sync_message(encode_sync_response(1, sent))[2].records == [
         ("t", ["7"], MAX_BIGINT, MAX_BIGINT, [plain])
     ]
 
@@ -214,15 +214,16 @@ def test_values_are_sent_in_a_form_that_databases_accept():
         b"",
         b"\1",
         b"\x07" + bytes(40),
-        b"\x07" + encode_sync_response(1, RowSyncResponse({}, [], 0))[1:],  # of a later version
+        b"\x07"
+        + encode_sync_response(1, DatabaseSyncResponse({}, [], 0))[1:],  # of a later version
         encode_sync_request(
-            1, 0, ProvisionedRecordIndex(DEFAULT_REPLICATED_TABLES).bucket_checksums
+            1, 0, ProvisioningChecksumIndex(DEFAULT_REPLICATED_TABLES).bucket_checksums
         )[:-8],
         b"\3" + bytes(8) + b"[]",
         b"\3" + bytes(8) + b'{"columns": [], "rows": [], "next": 0}',
         *(
             encode_sync_response(
-                1, RowSyncResponse({"t": ["a"]}, [ProvisionedRecord(table, [], *said)], 0)
+                1, DatabaseSyncResponse({"t": ["a"]}, [ProvisionedRecord(table, [], *said)], 0)
             )
             for table, *said in (
                 *(("other", 1, 1, [[1]]), ("t", 1, 1, [[1], [2], []])),
@@ -234,4 +235,4 @@ def test_values_are_sent_in_a_form_that_databases_accept():
 )
 def test_invalid_message_is_rejected(message):
     with pytest.raises(ValueError, match=r"."):
-        decode_row_sync_message(message)
+        decode_database_sync_message(message)

@@ -10,13 +10,13 @@ from proxy.storage.queries import (
     QueryResultPart,
     QueryStatus,
     StorageQuery,
-    decode_result_part,
+    decode_query_result_chunk,
     decode_storage_query,
     encode_column_value,
-    encode_result_part,
+    encode_query_result_chunk,
     encode_storage_query,
 )
-from proxy.storage.status import deletions_written_up_to_version
+from proxy.storage.status import persisted_deletions_watermark
 
 RELEASED = """
 FLUSH_PENDING_WRITES=1 COMPARE_TABLE_WITH_DATABASE=2 ENABLE_OR_DISABLE_DATABASE=3 SYNC_DIALOGS=4
@@ -37,8 +37,8 @@ ANSWERED=0 UNAVAILABLE=1 FAILED=2 RESULT_TOO_LARGE=3 TOO_MANY_QUERIES=4 TIMED_OU
         ),
         (
             QueryResultPart(2**32 - 1, 2, True, [[None, b""], [], [b"bob"]]),
-            encode_result_part,
-            decode_result_part,
+            encode_query_result_chunk,
+            decode_query_result_chunk,
         ),
     ],
 )
@@ -71,4 +71,4 @@ def test_url_scheme_is_case_insensitive():
 
 def test_no_removal_is_settled_until_storage_reports_it():
     pages = (b"", b"{}", b'{"removals_written": {"2": 9}}', b'{"removals_written": {"1": 7}}')
-    assert [deletions_written_up_to_version(page, 1) for page in pages] == [0, 0, 0, 7]
+    assert [persisted_deletions_watermark(page, 1) for page in pages] == [0, 0, 0, 7]

@@ -34,7 +34,7 @@ def node(server, tmp_path) -> Node:
 def store_contacts(node: Node, key: bytes, *ages_s: int) -> None:
     """Store local contacts that were registered `ages_s` seconds ago."""
     bindings = [contact(b"%d" % age_s, age_s, 900) for age_s in ages_s]
-    assert commit_bindings(node.table, key, node.table.read_with_commit_stamp(key)[1], bindings)
+    assert commit_bindings(node.table, key, node.table.read_with_cas_token(key)[1], bindings)
     node.mirror.queue_changed_keys([key])
 
 

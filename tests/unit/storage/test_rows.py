@@ -18,39 +18,39 @@ from proxy.registrar.contact_id import INT63_MASK, contact_id, contact_ids, lega
 from proxy.registrar.layout import FLAG_BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import (
     NO_OPENSIPS_DATA,
-    OpensipsOnlyFieldsCache,
+    OpensipsColumnCache,
     extract_opensips_data,
 )
 from proxy.registrar.row_differences import (
     COMMIT_OUTCOME_UNKNOWN_SENTINEL,
-    KnownDatabaseRows,
+    CachedRowVersionsOfAor,
     RowChanges,
     compute_row_changes,
-    make_known_rows,
-    merge_loaded_bindings,
+    make_cached_row_versions,
+    merge_cached_row_versions,
+    merge_database_bindings,
     tombstone_removes_binding,
-    union_of_known_rows,
 )
-from proxy.registrar.row_refreshes import digest_without_refreshed_fields, plan_location_writes
+from proxy.registrar.row_refreshes import hash_static_binding_fields, plan_location_writes
 from proxy.registrar.rows import (
     BINDING_VERSION_TICKS_PER_SECOND,
     COLUMN_WIDTHS,
     LocationRowReader,
     ascii_only_row,
-    fit_to_column,
     location_row,
     parse_kv_store,
     read_kv_store_version,
+    truncate_to_column_width,
 )
-from proxy.registrar.tombstones import make_binding_tombstone, make_wildcard_binding_list
+from proxy.registrar.tombstones import make_binding_tombstone, make_bindings_for_wildcard_contact
 from proxy.shm.location_table import LocationTable
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage.queries import (
     QueryResultPart,
     StorageQuery,
-    decode_result_part,
+    decode_query_result_chunk,
     decode_storage_query,
-    encode_result_part,
+    encode_query_result_chunk,
     encode_storage_query,
 )
 from proxy.storage.schema import location_table
@@ -103,7 +103,7 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     binding.q, binding.flags, binding.allowed_methods_mask = q, flags, 0x7FFF_FFFF & number
     binding.reg_id, binding.origin_node, binding.expires_at = number, flags, number
     binding.modified_at = min(version // BINDING_VERSION_TICKS_PER_SECOND or 100, 2**32 - 1)
-    binding.extension_fields = {b"since": b"99", texts[5][:255]: texts[6]}
+    binding.optional_fields = {b"since": b"99", texts[5][:255]: texts[6]}
     row = location_row(AOR, binding, 7, as_time)
     assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS rejects NUL"
     assert row["kv_store"].isascii()
@@ -207,7 +207,7 @@ def test_reader_tolerates_any_kv_store_content(texts):
     row |= {"methods": "x", "q": None, "cseq": None, "expires": -5, "last_modified": "-5"}
     for row["kv_store"] in texts:
         _, binding = reader().read_binding(row)
-        assert (binding.contact, binding.extension_fields, binding.modified_at) == (
+        assert (binding.contact, binding.optional_fields, binding.modified_at) == (
             b"sip:a@b",
             {},
             0,
@@ -258,7 +258,7 @@ def test_opensips_row_for_a_contact_behind_nat(user):
 
 
 def test_a_tombstone_removes_what_is_older():
-    (wildcard,) = make_wildcard_binding_list()
+    (wildcard,) = make_bindings_for_wildcard_contact()
     for binding in (
         make_binding_tombstone(Fresh.binding(), 1, 1),
         make_binding_tombstone(wildcard, 1, 1),
@@ -311,15 +311,15 @@ def test_opensips_hash_treats_bytes_as_signed():
     assert opensips_hash(b"") == 0
 
 
-def test_extension_fields_written_by_earlier_versions_are_read():
+def test_optional_fields_written_by_earlier_versions_are_read():
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row["kv_store"] = row["kv_store"][:-1] + r',"_la":"\u0005since\n\u00001790000000"}'
-    assert reader().read_binding(row)[1].extension_fields == {b"since": b"1790000000"}
+    assert reader().read_binding(row)[1].optional_fields == {b"since": b"1790000000"}
     binding = Fresh.binding()
-    binding.extension_fields = {b"since": b"1790000000", b"name": "Jürgen".encode()}
+    binding.optional_fields = {b"since": b"1790000000", b"name": "Jürgen".encode()}
     assert (
-        reader().read_binding(location_row(AOR, binding, 7, as_time))[1].extension_fields
-        == binding.extension_fields
+        reader().read_binding(location_row(AOR, binding, 7, as_time))[1].optional_fields
+        == binding.optional_fields
     )
 
 
@@ -353,7 +353,7 @@ def test_changes_made_by_opensips_take_precedence():
 
 
 def test_opensips_only_columns_are_preserved():
-    cache = OpensipsOnlyFieldsCache()
+    cache = OpensipsColumnCache()
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     assert (row["q"], row["flags"], row["cflags"]) == (0.5, 0, None)
     opensips_values = {
@@ -385,7 +385,7 @@ def test_opensips_only_columns_are_preserved():
 
 
 def test_each_contact_keeps_its_own_columns():
-    cache = OpensipsOnlyFieldsCache()
+    cache = OpensipsColumnCache()
     rows = [location_row(AOR, Fresh.binding(b"sip:%d" % n), n, as_time) for n in range(3)]
     for row in rows:
         cache.store_row(AOR, row | {"attr": row["contact"]})
@@ -404,7 +404,7 @@ def test_each_contact_keeps_its_own_columns():
     ],
 )
 def test_only_values_set_by_opensips_are_restored_to_a_row(opensips_values, flags, end):
-    cache, binding = OpensipsOnlyFieldsCache(), Fresh.binding()
+    cache, binding = OpensipsColumnCache(), Fresh.binding()
     binding.flags = flags
     row = location_row(AOR, binding, 7, as_time)
     cache.store_row(AOR, row | {"kv_store": None} | opensips_values)
@@ -444,7 +444,7 @@ def test_foreign_kv_store_keys_are_distinguished_from_ours():
 )
 def test_value_that_a_column_would_alter_is_also_stored_in_kv_store(value, is_whole):
     more: dict[str, str] = {}
-    text = fit_to_column("user_agent", value, more)
+    text = truncate_to_column_width("user_agent", value, more)
     assert len(text) <= 255
     assert "\0" not in text
     assert more == ({} if is_whole else {"_user_agent": value.decode("latin-1")})
@@ -482,12 +482,12 @@ def test_storage_queries_and_results_round_trip(fields, rows):
     query = StorageQuery(10, 3, 2**32 - 1, fields)
     assert decode_storage_query(encode_storage_query(query)) == query
     part = QueryResultPart(7, 1, True, rows)
-    assert decode_result_part(encode_result_part(part)) == part
+    assert decode_query_result_chunk(encode_query_result_chunk(part)) == part
 
 
 @given(st.binary(max_size=60))
 def test_random_bytes_raise_only_value_error(data):
-    for decode in (decode_storage_query, decode_result_part):
+    for decode in (decode_storage_query, decode_query_result_chunk):
         try:
             decode(data)
         except ValueError:
@@ -525,13 +525,13 @@ def binding() -> Binding:
 
 
 def static_digest(source: Binding) -> int:
-    return digest_without_refreshed_fields(encode_bindings([source]))
+    return hash_static_binding_fields(encode_bindings([source]))
 
 
 def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
-    commit_stamp = table.read_with_commit_stamp(key)[1]
+    cas_token = table.read_with_cas_token(key)[1]
     stored = list(bindings)
-    assert commit_bindings(table, key, commit_stamp, stored)
+    assert commit_bindings(table, key, cas_token, stored)
 
 
 def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
@@ -561,15 +561,15 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
     removed.flags |= TOMBSTONE_FLAG
     seen.add(static_digest(removed))
     assert len(seen) == 2 + len(numbers) + len(texts)
-    assert digest_without_refreshed_fields(encode_bindings([binding(), binding()])) == 0, (
+    assert hash_static_binding_fields(encode_bindings([binding(), binding()])) == 0, (
         "a record with two rows has no fast refresh"
     )
-    assert digest_without_refreshed_fields(b"nonsense") == 0
+    assert hash_static_binding_fields(b"nonsense") == 0
 
 
 def test_refresh_update_has_the_old_and_new_row_version(table):
     store(table, binding())
-    known = {AOR: KnownDatabaseRows((99, 5), static_digest(binding()))}
+    known = {AOR: CachedRowVersionsOfAor((99, 5), static_digest(binding()))}
     assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, []), (
         "nothing has changed"
     )
@@ -582,7 +582,7 @@ def test_refresh_update_has_the_old_and_new_row_version(table):
     )
     store(table, again)
     row = (99, '{"_v":"0000000000000005', 2_100, 0x7FFF_FFFF, "200", '{"_v":"0000000000000006')
-    after = {AOR: KnownDatabaseRows((99, 6), static_digest(binding()))}
+    after = {AOR: CachedRowVersionsOfAor((99, 6), static_digest(binding()))}
     assert plan_location_writes([AOR], table, known, NODE, str) == ([row], after, [])
 
 
@@ -597,7 +597,7 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
         )
         refreshed.cseq = 70_000
         store(table, refreshed, key=b"%d@x" % number)
-        known[b"%d@x" % number] = KnownDatabaseRows(
+        known[b"%d@x" % number] = CachedRowVersionsOfAor(
             (number + 2, 5), static_digest(refreshed), newest_tombstone_version=3
         )
     plan = plan_location_writes(known, table, known, NODE, str)
@@ -614,16 +614,16 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
 def test_anything_but_a_plain_refresh_takes_the_slow_path(table, case):
     again = binding()
     again.replication_version = 6
-    known = {AOR: KnownDatabaseRows((99, 5), static_digest(binding()))}
+    known = {AOR: CachedRowVersionsOfAor((99, 5), static_digest(binding()))}
     if case == "unknown":
         known = {}
     elif case == "digest":
-        known = {AOR: KnownDatabaseRows((99, 5))}
+        known = {AOR: CachedRowVersionsOfAor((99, 5))}
     elif case == "changed":
         again.user_agent = b"Phone 2"
     elif case == "elsewhere":
         again.origin_node = NODE + 1
-        known = {AOR: KnownDatabaseRows((99, 5), static_digest(again))}
+        known = {AOR: CachedRowVersionsOfAor((99, 5), static_digest(again))}
     payload = encode_bindings([again, binding()] if case == "second" else [again])
     if case == "removed":
         assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, [(AOR, None)])
@@ -650,7 +650,7 @@ def removed(contact: bytes = b"sip:1", version: int = 5) -> Binding:
     return binding
 
 
-def changes_for(known: KnownDatabaseRows | None, *bindings: Binding) -> RowChanges | None:
+def changes_for(known: CachedRowVersionsOfAor | None, *bindings: Binding) -> RowChanges | None:
     return compute_row_changes(AOR, known, list(bindings), str, by_call_id=False)
 
 
@@ -658,7 +658,7 @@ def test_only_changed_bindings_are_written():
     first = changes_for(None, bound(b"sip:1", 5), bound(b"sip:2", 9))
     assert first is not None
     assert [row["contact"] for row in first.rows_to_write] == ["sip:1", "sip:2"]
-    assert first.database_rows_after_write == KnownDatabaseRows((ONE, 5, TWO, 9))
+    assert first.database_rows_after_write == CachedRowVersionsOfAor((ONE, 5, TWO, 9))
     assert (
         changes_for(first.database_rows_after_write, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
     )
@@ -670,7 +670,7 @@ def test_only_changed_bindings_are_written():
     assert second.rows_to_delete == {}
     assert (
         changes_for(
-            KnownDatabaseRows((TWO, 9, ONE, 5)),
+            CachedRowVersionsOfAor((TWO, 9, ONE, 5)),
             bound(b"sip:2", 9),
             bound(b"sip:1", 5),
         )
@@ -699,14 +699,14 @@ def test_rows_for_opensips_without_use_domain(default_domain, domain, name):
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
     row_changes = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
     assert row_changes is not None
-    assert row_changes.database_rows_after_write == KnownDatabaseRows(
+    assert row_changes.database_rows_after_write == CachedRowVersionsOfAor(
         (contact_id(AOR, b"sip:1", b"call"), 5)
     )
 
 
 KNOWN, KNOWN_TOMBSTONE = (
-    KnownDatabaseRows((ONE, 5, TWO, 9)),
-    KnownDatabaseRows((), newest_tombstone_version=7),
+    CachedRowVersionsOfAor((ONE, 5, TWO, 9)),
+    CachedRowVersionsOfAor((), newest_tombstone_version=7),
 )
 TOMBSTONE, WILDCARD_TOMBSTONE = removed(b"sip:1", 7), removed(b"*", 20)
 LEGACY_ID = legacy_contact_id(AOR, b"sip:1")
@@ -719,7 +719,7 @@ REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
         (
             KNOWN,
             [bound(b"sip:2", 9)],
-            ([], {ONE: 5}, [], KnownDatabaseRows((TWO, 9))),
+            ([], {ONE: 5}, [], CachedRowVersionsOfAor((TWO, 9))),
         ),  # expired
         (KNOWN, [], ([], {ONE: 5, TWO: 9}, [], None)),
         (
@@ -729,11 +729,11 @@ REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
                 [],
                 {ONE: 20, TWO: 20},
                 [WILDCARD_TOMBSTONE],
-                KnownDatabaseRows((), newest_tombstone_version=20),
+                CachedRowVersionsOfAor((), newest_tombstone_version=20),
             ),
         ),
         (
-            KnownDatabaseRows((ONE, 5)),
+            CachedRowVersionsOfAor((ONE, 5)),
             [TOMBSTONE],
             ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE),
         ),
@@ -746,20 +746,20 @@ REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
         # a flow tombstone has no contact
         (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], KNOWN_TOMBSTONE)),
         (
-            KnownDatabaseRows((), newest_tombstone_version=3),
+            CachedRowVersionsOfAor((), newest_tombstone_version=3),
             [removed(b"sip:2", 3), TOMBSTONE],
             ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE),
         ),
         (
-            KnownDatabaseRows((TWO, 9), newest_tombstone_version=7),
+            CachedRowVersionsOfAor((TWO, 9), newest_tombstone_version=7),
             [TOMBSTONE],
             ([], {TWO: 9}, [], KNOWN_TOMBSTONE),
         ),
         # Another flow of the phone still uses this contact.
         (
-            KnownDatabaseRows((ONE, 5)),
+            CachedRowVersionsOfAor((ONE, 5)),
             [bound(), TOMBSTONE],
-            ([], {LEGACY_ID: 7}, [TOMBSTONE], KnownDatabaseRows((ONE, 5), 0, 7)),
+            ([], {LEGACY_ID: 7}, [TOMBSTONE], CachedRowVersionsOfAor((ONE, 5), 0, 7)),
         ),
     ],
 )
@@ -768,38 +768,42 @@ def test_removed_binding_is_deleted_unless_refreshed_later(known, bindings, expe
 
 
 def test_rows_with_foreign_ids_are_kept_until_they_change():
-    assert changes_for(KnownDatabaseRows((77, 5)), bound()) is None
-    changed = changes_for(KnownDatabaseRows((77, 5)), bound(version=6))
+    assert changes_for(CachedRowVersionsOfAor((77, 5)), bound()) is None
+    changed = changes_for(CachedRowVersionsOfAor((77, 5)), bound(version=6))
     assert changed is not None
     assert (changed.rows_to_delete, changed.database_rows_after_write) == (
         {77: 5},
-        KnownDatabaseRows((ONE, 6)),
+        CachedRowVersionsOfAor((ONE, 6)),
     )
 
 
 def test_row_with_a_future_version_is_replaced():
-    row_changes = changes_for(KnownDatabaseRows((ONE, 99)), bound(version=6))
+    row_changes = changes_for(CachedRowVersionsOfAor((ONE, 99)), bound(version=6))
     assert row_changes is not None
     assert (len(row_changes.rows_to_write), row_changes.rows_to_delete) == (1, {ONE: 99})
 
 
 def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
     before, after = (
-        KnownDatabaseRows((ONE, 5, TWO, 5), static_fields_digest=3, newest_tombstone_version=2),
-        KnownDatabaseRows((TWO, 9, 7, 4), newest_tombstone_version=9),
+        CachedRowVersionsOfAor(
+            (ONE, 5, TWO, 5), static_fields_digest=3, newest_tombstone_version=2
+        ),
+        CachedRowVersionsOfAor((TWO, 9, 7, 4), newest_tombstone_version=9),
     )
-    combined = union_of_known_rows(before, after)
+    combined = merge_cached_row_versions(before, after)
     assert combined.versions_by_row_id == {ONE: 5, TWO: 9, 7: 4}
     assert (combined.static_fields_digest, combined.newest_tombstone_version) == (
         COMMIT_OUTCOME_UNKNOWN_SENTINEL,
         2,
     )
     again = changes_for(
-        make_known_rows([(TWO, 9)], COMMIT_OUTCOME_UNKNOWN_SENTINEL), bound(b"sip:2", 9)
+        make_cached_row_versions([(TWO, 9)], COMMIT_OUTCOME_UNKNOWN_SENTINEL), bound(b"sip:2", 9)
     )
     assert again is not None
     assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
-    assert union_of_known_rows(None, None) == KnownDatabaseRows((), COMMIT_OUTCOME_UNKNOWN_SENTINEL)
+    assert merge_cached_row_versions(None, None) == CachedRowVersionsOfAor(
+        (), COMMIT_OUTCOME_UNKNOWN_SENTINEL
+    )
 
 
 # The table's bindings, the rows read, and the merged result (None if unchanged).
@@ -823,4 +827,6 @@ MERGED = [
 
 @pytest.mark.parametrize(("stored", "rows", "merged"), MERGED)
 def test_loaded_rows_are_merged_into_the_table(stored, rows, merged):
-    assert merge_loaded_bindings(stored, rows, 1_000, lambda a, b: a.contact == b.contact) == merged
+    assert (
+        merge_database_bindings(stored, rows, 1_000, lambda a, b: a.contact == b.contact) == merged
+    )

@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 from proxy.registrar.binding import Binding
 from proxy.registrar.rows import KV_STORE_PREFIX
-from proxy.storage.rejected_writes import aor_change_hash
+from proxy.storage.rejected_writes import hash_aor_and_version
 from proxy.storage.statements import MAX_ROW_VERSION_AS_HEX
 from tests.support.storage.shared_database import network_on, rows_in
 from tests.support.storage.sharing import TABLE_FULL_ERROR, USERS, Node
@@ -99,7 +99,7 @@ def test_rejected_row_does_not_block_other_contacts(tmp_path):
             return list(connection.execute(text("SELECT contact FROM location")).scalars())
 
     def newest() -> int:
-        return aor_change_hash(b"alice@example.com", network.clock.last_version)
+        return hash_aor_and_version(b"alice@example.com", network.clock.last_version)
 
     node.database.is_cut = True
     network.register(node, "alice", True, "<sip:bad@192.0.2.7>")
@@ -147,7 +147,7 @@ def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
     network.register(node, "alice", True, "<sip:alice@192.0.2.7>")
     assert users() == {"alice", "bob"}
     assert (
-        aor_change_hash(b"alice@example.com", network.clock.last_version)
+        hash_aor_and_version(b"alice@example.com", network.clock.last_version)
         in node.mirror.hashes_of_rejected_writes
     )
     network.register(node, "alice", False, "<sip:alice@192.0.2.7>")
@@ -158,10 +158,10 @@ def test_dialog_row_is_deleted_together_with_its_replacement():
     group = WriteBatch()
     group.rows_to_delete = [{"identity": 7, "known": "0"}]
     nobody: Any = None
-    (single,) = group.split_by_row(DialogSqlMirror.map_deleted_ids_to_new_rows(nobody, group))
+    (single,) = group.split_by_row(DialogSqlMirror.find_replacements_of_deleted_rows(nobody, group))
     assert single.rows_to_delete == group.rows_to_delete
     group.rows_to_upsert = [{"dlg_id": 8}]
-    (both,) = group.split_by_row(DialogSqlMirror.map_deleted_ids_to_new_rows(nobody, group))
+    (both,) = group.split_by_row(DialogSqlMirror.find_replacements_of_deleted_rows(nobody, group))
     assert (both.rows_to_delete, both.rows_to_upsert) == (
         group.rows_to_delete,
         group.rows_to_upsert,

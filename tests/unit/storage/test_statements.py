@@ -83,10 +83,10 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
         ]
         built += [
             build(dialect.name)
-            for build in (statements.update_refreshed_contact, statements.upsert_tombstone)
+            for build in (statements.build_update_for_contact_refresh, statements.upsert_tombstone)
         ]
         built += [
-            statements.upsert_provisioned_row_version(dialect.name),
+            statements.build_upsert_for_row_version(dialect.name),
             statements.select_user_contacts(for_update=True),
         ]
         if dialect.name != "mysql":  # covered by tables.sql
@@ -125,7 +125,7 @@ def test_refresh_updates_only_a_row_with_the_known_version(database, known):
     put(database, kv_store=marked(NEW) + " and more")
     params = {"known": marked(known), "now": marked(9), "expires": 99, "cseq": 5, "modified": "m"}
     changed = database.execute(
-        statements.update_refreshed_contact(DIALECT), {"identity": 1, **params}
+        statements.build_update_for_contact_refresh(DIALECT), {"identity": 1, **params}
     )
     assert changed.rowcount == (known == NEW)
     expected = marked(9 if known == NEW else NEW) + " and more"

@@ -488,11 +488,11 @@ def test_half_closed_connection_still_gets_its_responses() -> None:
         ringing = [(RESPONSE % (n, n)).replace(b"200 OK", b"180 Ringing") for n in (1, 2)]
         responses = [*ringing, RESPONSE % (1, 1), RESPONSE % (2, 2)]
         for response in responses:
-            assert server.flows.accepts_responses(source.flow)
+            assert server.flows.can_send_responses(source.flow)
             server.send(source, response)
             server.run_iterations()
         assert server.workers.unsent == [REQUEST % (3, 3)]
-        assert not server.flows.accepts_responses(source.flow)
+        assert not server.flows.can_send_responses(source.flow)
         received = b""
         while data := phone.recv(4096):
             received += data
@@ -563,7 +563,7 @@ def test_idle_loop_sleeps() -> None:
         started_at = time.monotonic()
         assert server.loop.wait_for_events(0.05) == []
         assert time.monotonic() - started_at >= 0.05
-        assert not server.mailbox.inbox.wakeup_request_id(), "the wakeup request is withdrawn"
+        assert not server.mailbox.inbox.pending_wakeup_id(), "the wakeup request is withdrawn"
 
 
 @pytest.mark.parametrize(
@@ -604,7 +604,7 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
                 elif message:
                     phones[name].sendall(message % (1, 1))
                 server.run_iterations(2)
-        server.flows.mark_registered(left["a registration"].peer_address.flow)
+        server.flows.mark_flow_as_used_by_registration(left["a registration"].peer_address.flow)
         phones["a call that rings, and no more"].shutdown(socket.SHUT_WR)
         for later in range(0, 700, 20):
             monkeypatch.setattr(time, "monotonic", lambda later=later: started_at + later)

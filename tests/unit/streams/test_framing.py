@@ -14,7 +14,7 @@ from proxy.limits.bounds import MAX_DATAGRAM_BYTES
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from proxy.streams.framing import KEEPALIVE_PING, SipStreamFramer
-from proxy.streams.header_scan import ensure_content_length, scan_branch_and_method, scan_headers
+from proxy.streams.header_scan import ensure_content_length, scan_headers, scan_transaction_key
 from tests.support.torture.all_cases import CASES
 
 HEAD = (
@@ -186,10 +186,10 @@ def test_time_and_memory_are_linear():
 
 
 def branch_and_kind(data: bytes) -> tuple[bytes, int]:
-    """Return branch and kind, asserting that `scan_headers` and `scan_branch_and_method` agree."""
+    """Return branch and kind, asserting that `scan_headers` and `scan_transaction_key` agree."""
     head = scan_headers(data)
     result = data[head.branch_start : head.branch_end], head.ack_or_cancel_marker
-    head = scan_branch_and_method(data, True)
+    head = scan_transaction_key(data, True)
     assert (data[head.branch_start : head.branch_end], head.ack_or_cancel_marker) == result
     return result
 
@@ -259,7 +259,7 @@ def test_content_length_is_added_despite_a_lookalike_at_the_end(rest):
 def test_no_scan_state_leaks_between_messages():
     framer, bare = SipStreamFramer(), b"OPTIONS sip:x SIP/2.0\r\nl: 0\r\n\r\n"
     first = framer.extract_complete_message(MESSAGE, 0)
-    scan_branch_and_method(bare, True)
+    scan_transaction_key(bare, True)
     assert scan_headers(first).call_id_hash == datagram_call_id_hash(MESSAGE)
     head = scan_headers(second := framer.extract_complete_message(MESSAGE + bare, len(MESSAGE)))
     assert (second, head.call_id_hash, head.branch_start, head.branch_end) == (bare, 0, 0, 0)

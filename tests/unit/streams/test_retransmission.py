@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from proxy.streams.header_scan import scan_branch_and_method, scan_headers
-from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S, RetransmitterToWorkers
+from proxy.streams.header_scan import scan_headers, scan_transaction_key
+from proxy.streams.retransmission import RETRANSMIT_TIMEOUT_S, StreamRequestRetryQueue
 from proxy.transaction.timers import Timers
 
 
@@ -26,17 +26,17 @@ def response_to(request: bytes) -> bytes:
 INVITE, REGISTER, BYE = request("INVITE", 1), request("REGISTER", 2), request("BYE", 3)
 
 
-def hold(retransmitter: RetransmitterToWorkers, connection: Any, data: bytes, now: float) -> None:
+def hold(retransmitter: StreamRequestRetryQueue, connection: Any, data: bytes, now: float) -> None:
     retransmitter.track_request(connection, scan_headers(data), data, now)
 
 
-def deliver_response(retransmitter: RetransmitterToWorkers, connection: Any, data: bytes) -> None:
+def deliver_response(retransmitter: StreamRequestRetryQueue, connection: Any, data: bytes) -> None:
     retransmitter.on_response(connection, scan_headers(response_to(data)), response_to(data))
 
 
 def new_retransmitter(
     max_bytes: int = 1_000,
-) -> tuple[Timers, list[tuple[Any, bytes]], RetransmitterToWorkers]:
+) -> tuple[Timers, list[tuple[Any, bytes]], StreamRequestRetryQueue]:
     timers = Timers()
     resent: list[tuple[Any, bytes]] = []
 
@@ -44,7 +44,7 @@ def new_retransmitter(
         resent.append((connection, data))
         return connection != "closed"
 
-    return timers, resent, RetransmitterToWorkers(timers, max_bytes, resend)
+    return timers, resent, StreamRequestRetryQueue(timers, max_bytes, resend)
 
 
 def test_request_is_retransmitted_until_it_gets_a_response():
@@ -114,7 +114,7 @@ def test_response_is_matched_by_branch_alone_unless_a_cancel_is_pending():
     _, _, retransmitter = new_retransmitter()
     hold(retransmitter, "phone", BYE, 0.0)
     retransmitter.on_response(
-        "phone", scan_branch_and_method(response_to(BYE), False), response_to(BYE)
+        "phone", scan_transaction_key(response_to(BYE), False), response_to(BYE)
     )
     assert retransmitter.pending_count == 0
 
@@ -147,7 +147,7 @@ def test_ten_thousand_requests_are_matched_to_their_responses():
 
 def test_request_stored_without_retransmission_expires():
     timers, resent = Timers(), []
-    retransmitter = RetransmitterToWorkers(
+    retransmitter = StreamRequestRetryQueue(
         timers, 1_000, lambda *arguments: bool(resent.append(arguments)), RETRANSMIT_TIMEOUT_S
     )
     hold(retransmitter, "phone", BYE, 0.0)

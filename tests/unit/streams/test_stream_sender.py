@@ -27,8 +27,8 @@ from tests.support.streams.loop_harness import Workers
 from tests.support.workers.child_fixtures import is_readable
 from tests.support.workers.log_capture import log
 from tests.support.workers.transaction_user import Caller
-from workers.runtime.mailbox import Mailbox
-from workers.udp.stream_sender import StreamSender, on_request_unsent
+from workers.runtime.mailbox import IpcMailbox
+from workers.udp.stream_sender import StreamSender, on_request_send_failed
 
 HEADERS = (
     b"Via: SIP/2.0/TCP phone.test:5070;branch=z9hG4bK1;rport=40001;received=192.0.2.9\r\n"
@@ -45,7 +45,7 @@ class SenderSetup:
     def __init__(self, transport: int) -> None:
         self.flows = FlowTable.create(0, 7)
         self.flows.reset()
-        self.mailbox = Mailbox.open(1 << 16)
+        self.mailbox = IpcMailbox.open(1 << 16)
         streams: Any = SimpleNamespace(
             flow_tables=FlowTables([self.flows]), outgoing_message_queues=[self.mailbox]
         )
@@ -104,16 +104,16 @@ def test_datagrams_are_returned_to_the_caller() -> None:
 def test_outgoing_connection_uses_a_running_streams_process() -> None:
     """While none is running, the request cannot be sent."""
     setup = SenderSetup(TCP)
-    setup.flows.set_streams_process_state(STREAMS_PROCESS_STATE_STOPPED)
+    setup.flows.set_owner_process_state(STREAMS_PROCESS_STATE_STOPPED)
     setup.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
     assert setup.destination_of(REQUEST) is None
-    setup.flows.set_streams_process_state(STREAMS_PROCESS_STATE_ACCEPTING)
+    setup.flows.set_owner_process_state(STREAMS_PROCESS_STATE_ACCEPTING)
     setup.sender.open_connection_tables.tables.append(FlowTable.create(1, 7))
     for port in range(5060, 5070):
         setup.address = address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         assert setup.destination_of(REQUEST) == setup.address
     setup.sender.open_connection_tables.tables[1].reset()
-    mailboxes = [setup.mailbox, Mailbox.open(1 << 16)]
+    mailboxes = [setup.mailbox, IpcMailbox.open(1 << 16)]
     streams: Any = SimpleNamespace(
         flow_tables=setup.sender.open_connection_tables, outgoing_message_queues=mailboxes
     )
@@ -192,7 +192,7 @@ def test_unsent_request_fails_its_client_transaction(tmp_path: Path, method: str
     layer.send_request(
         b"z9hG4bK1", method, request, parse_address(b"192.0.2.9", 5060), 0, caller, 0
     )
-    on_request_unsent(world.worker, request.replace(b"z9hG4bK1", b"z9hG4bK2"))
+    on_request_send_failed(world.worker, request.replace(b"z9hG4bK1", b"z9hG4bK2"))
     assert caller.failures == 0
-    on_request_unsent(world.worker, request)
+    on_request_send_failed(world.worker, request)
     assert caller.failures == 1

@@ -12,7 +12,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.registrar.binding import Binding
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notify_bodies import (
-    dialog_element,
+    build_dialog_info_element,
     dialog_info_document,
     identity_and_target_xml,
 )
@@ -35,7 +35,7 @@ def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
     part = UserRoleInCall(call, None if calls else Leg(b"to"))
     for shows_callers in (True, False):
         text = dialog_info_document(
-            b"sip:" + name, 7, dialog_element(part, b"sip:" + name, shows_callers)
+            b"sip:" + name, 7, build_dialog_info_element(part, b"sip:" + name, shows_callers)
         )
         (dialog,) = ElementTree.fromstring(text)
         assert dialog.get("direction") == ("initiator" if calls else "recipient")
@@ -62,7 +62,7 @@ def test_notify_headers_match_subscription(event, left, kind, state):
     watcher = Binding(b"sip:104@192.0.2.4", b"call", 1)
     watcher.instance, watcher.path = subscription_id(b"call", b"theirs"), b"<sip:192.0.2.9;lr>"
     watcher.socket = b"udp:192.0.2.1:5060"
-    watcher.extension_fields = {
+    watcher.optional_fields = {
         EVENT_FIELD: event,
         LOCAL_TAG_FIELD: b"ours",
         WATCHED_URI_FIELD: b"sip:desk@x",
@@ -88,13 +88,13 @@ def test_notify_headers_match_subscription(event, left, kind, state):
         b"",
         "<xmlé/>".encode(),
     )
-    routing = notice.routing_to_watcher(b"")
+    routing = notice.destination_of_watcher(b"")
     assert notice.build_request(routing, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(
         lines
     )
     assert (routing.next_hop, routing.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
     watcher.path = b""
     nearer = Notification(b"102@x", watcher, 7, left, b"")
-    assert nearer.routing_to_watcher(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", (
+    assert nearer.destination_of_watcher(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", (
         "the watcher is behind NAT"
     )

@@ -12,9 +12,9 @@ from proxy.shm.location_table import LocationTable
 from proxy.subscriptions.notify_bodies import presence_state
 from proxy.subscriptions.user_calls import (
     UserRoleInCall,
-    is_leg_to_registered_phone_of_user,
-    phone_match_key_for_binding,
-    phone_match_keys_for_call_party,
+    device_id_of_binding,
+    is_leg_to_users_device,
+    possible_device_ids_of_party,
 )
 
 INSIDE = b"sip:101@192.168.1.10:5060"
@@ -52,17 +52,16 @@ def test_phone_is_identified_by_where_it_is_reached(
     assert commit_bindings(table, b"101@example.com", 0, [binding])
     (phone,) = lookup(table, b"101@example.com", "", 0)
     assert (
-        phone_match_key_for_binding(phone)
-        in phone_match_keys_for_call_party(INSIDE, source, routes, seen)
+        device_id_of_binding(phone) in possible_device_ids_of_party(INSIDE, source, routes, seen)
     ) == is_same
 
 
 def test_contact_is_normalised_for_matching():
     written = b"SIP:101@Desk.example.com;transport=tcp"
     other = b"sip:101@desk.example.com:5060"
-    assert phone_match_keys_for_call_party(
-        written, b"", b"", b""
-    ) == phone_match_keys_for_call_party(other, b"", b"", b"")
+    assert possible_device_ids_of_party(written, b"", b"", b"") == possible_device_ids_of_party(
+        other, b"", b"", b""
+    )
 
 
 @pytest.mark.parametrize("registered", [b"", b":5060"])
@@ -74,12 +73,8 @@ def test_callee_matches_phone_with_or_without_default_port(tmp_path, registered,
     assert commit_bindings(table, b"101@example.com", 0, [binding])
     targets = dict(enumerate(lookup(table, b"101@example.com", "", 0)))
     for host in (b"192.0.2.7", b"192.0.2.9"):
-        assert is_leg_to_registered_phone_of_user(
-            Leg(b"b", destination=host + called_port), targets
-        )
-    assert not is_leg_to_registered_phone_of_user(
-        Leg(b"b", destination=b"192.0.2.8" + called_port), targets
-    )
+        assert is_leg_to_users_device(Leg(b"b", destination=host + called_port), targets)
+    assert not is_leg_to_users_device(Leg(b"b", destination=b"192.0.2.8" + called_port), targets)
 
 
 @pytest.mark.parametrize(("silent", "state"), [(False, "open"), (True, "closed")])

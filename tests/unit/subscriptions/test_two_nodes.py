@@ -8,8 +8,8 @@ from proxy.cluster.store import RecordExpiryCutoffs
 from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_TABLE_RECORD, MAX_BLF_WATCHERS_PER_USER
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.expire import standalone_expiry_cutoffs
-from proxy.shm.changes import TableChangeRing
+from proxy.registrar.expire import expiry_cutoffs_without_cluster
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import SUBSCRIPTIONS_TABLE_ID
 from proxy.subscriptions.subscriptions import Subscriptions, subscription_id, subscription_keys
@@ -26,8 +26,8 @@ class Node:
         table = LocationTable.create(str(directory / f"{number}.table"), 100)
         self.subscriptions = Subscriptions(table, HybridClock(), number)
         adapter = BindingsReplicationAdapter(table, SUBSCRIPTIONS_TABLE_ID)
-        self.store = ReplicatedTableStore(TableChangeRing.create(None, 64), [adapter])
-        table.enable_change_log(TableChangeRing.create(None, 64), SUBSCRIPTIONS_TABLE_ID)
+        self.store = ReplicatedTableStore(ChangeLogRingBuffer.create(None, 64), [adapter])
+        table.enable_change_log(ChangeLogRingBuffer.create(None, 64), SUBSCRIPTIONS_TABLE_ID)
 
     def watch(self, call_id, seconds=600, at=NOW):
         watcher = Binding(b"sip:104@192.0.2.4", call_id, 1)
@@ -91,5 +91,5 @@ def test_expired_watchers_do_not_count_against_limit(nodes, seconds, expected):
     one_more = Binding(b"sip:2@192.0.2.4", b"more", 1)
     one_more.instance, one_more.expires_at = subscription_id(b"more", b"t"), NOW + 60
     assert subscriptions.save_subscription(AOR, one_more, NOW * 1_000) is expected
-    subscriptions.remove_expired(AOR, standalone_expiry_cutoffs(1, NOW + 61))
+    subscriptions.remove_expired(AOR, expiry_cutoffs_without_cluster(1, NOW + 61))
     assert subscriptions.list_subscriptions(AOR) == []

@@ -56,10 +56,12 @@ CREDENTIALS = (
 )
 def test_anonymous_caller_is_traced_by_identity_headers(line):
     anonymous = message(caller="sip:anonymous@anonymous.invalid")
-    assert selection(caller="4930111").matching_trace_mask(anonymous, PHONE) == 0
+    assert selection(caller="4930111").bitmask_of_matching_traces(anonymous, PHONE) == 0
     identified = anonymous.replace(b"Max-Forwards", line.encode() + b"\r\nMax-Forwards")
-    assert selection(caller="4930111").matching_trace_mask(identified, PHONE) == 8
-    assert selection(caller="4930111@other.example").matching_trace_mask(identified, PHONE) == 0
+    assert selection(caller="4930111").bitmask_of_matching_traces(identified, PHONE) == 8
+    assert (
+        selection(caller="4930111@other.example").bitmask_of_matching_traces(identified, PHONE) == 0
+    )
 
 
 @pytest.mark.parametrize(
@@ -81,56 +83,61 @@ def test_anonymous_caller_is_traced_by_identity_headers(line):
     ],
 )
 def test_message_is_traced_if_all_filters_match(filters, is_traced):
-    assert selection(**filters).matching_trace_mask(message(), PHONE) == (8 if is_traced else 0)
+    assert selection(**filters).bitmask_of_matching_traces(message(), PHONE) == (
+        8 if is_traced else 0
+    )
 
 
 def test_ip_filter_ignores_address_notation():
     phone = parse_address(b"2001:db8::7", 5060).sockaddr
-    assert selection(ip="2001:DB8:0::7").matching_trace_mask(message(), phone) == 8
+    assert selection(ip="2001:DB8:0::7").bitmask_of_matching_traces(message(), phone) == 8
 
 
 def test_callee_filter_matches_the_request_uri_too():
     dialled = message("INVITE sip:4930333@example.com SIP/2.0")
     for number in ("4930333", "4930222"):
-        assert selection(callee=number).matching_trace_mask(dialled, PHONE) == 8
+        assert selection(callee=number).bitmask_of_matching_traces(dialled, PHONE) == 8
 
 
 def test_later_messages_of_a_traced_call_are_traced():
     """The callee's BYE has From and To swapped and uses other addresses."""
     traced = selection(caller="4930111", ip="192.0.2.1")
     bye = message("BYE sip:a@192.0.2.1 SIP/2.0", "sip:4930222@example.com", "sip:4930111@x.example")
-    assert traced.matching_trace_mask(bye, CARRIER) == 0
-    assert traced.matching_trace_mask(message(), PHONE) == 8
-    assert traced.matching_trace_mask(message(), CARRIER) == 8
-    assert traced.matching_trace_mask(bye, CARRIER) == 8
+    assert traced.bitmask_of_matching_traces(bye, CARRIER) == 0
+    assert traced.bitmask_of_matching_traces(message(), PHONE) == 8
+    assert traced.bitmask_of_matching_traces(message(), CARRIER) == 8
+    assert traced.bitmask_of_matching_traces(bye, CARRIER) == 8
     assert (
-        traced.matching_trace_mask(message(call="2", caller="sip:4930999@example.com"), PHONE) == 0
+        traced.bitmask_of_matching_traces(
+            message(call="2", caller="sip:4930999@example.com"), PHONE
+        )
+        == 0
     )
 
 
 def test_keepalives_sharing_a_call_id_are_matched_individually():
     traced = selection(ip="192.0.2.1")
     ping = message("OPTIONS sip:a@192.0.2.1 SIP/2.0", call="nat-1")
-    assert traced.matching_trace_mask(ping, PHONE) == 8
-    assert traced.matching_trace_mask(ping, CARRIER) == 0
+    assert traced.bitmask_of_matching_traces(ping, PHONE) == 8
+    assert traced.bitmask_of_matching_traces(ping, CARRIER) == 0
 
 
 def test_unparsable_message_matches_no_filter():
-    assert selection(ip="192.0.2.1").matching_trace_mask(b"INVITE what is this", PHONE) == 0
-    assert selection().matching_trace_mask(b"INVITE what is this", PHONE) == 8
+    assert selection(ip="192.0.2.1").bitmask_of_matching_traces(b"INVITE what is this", PHONE) == 0
+    assert selection().bitmask_of_matching_traces(b"INVITE what is this", PHONE) == 8
     unparsable = message(caller="sip:4930111@[::1", call="odd")
-    assert selection(caller="4930111").matching_trace_mask(unparsable, PHONE) == 0
+    assert selection(caller="4930111").bitmask_of_matching_traces(unparsable, PHONE) == 0
 
 
 def test_traced_calls_are_limited_and_survive_a_trace_change():
     traced = selection(ip="192.0.2.1")
-    traced.matching_trace_mask(message(call="oldest"), PHONE)
+    traced.bitmask_of_matching_traces(message(call="oldest"), PHONE)
     traced.trace_mask_by_call_id_hash.update(dict.fromkeys(range(MAX_TRACED_CALLS - 2), 8))
     for call in ("last", "one-more"):
-        traced.matching_trace_mask(message(call=call), PHONE)
+        traced.bitmask_of_matching_traces(message(call=call), PHONE)
     assert len(traced.trace_mask_by_call_id_hash) == MAX_TRACED_CALLS
     masks = [
-        traced.matching_trace_mask(message(call=call), CARRIER)
+        traced.bitmask_of_matching_traces(message(call=call), CARRIER)
         for call in ("oldest", "last", "one-more")
     ]
     assert masks == [0, 8, 8]
@@ -156,14 +163,14 @@ def test_trace_list_of_a_later_version_can_be_read():
 def test_one_call_can_match_several_traces():
     every, one, ended = Trace(0, "a", ""), Trace(1, "b", "", ip="192.0.2.1"), Trace(2, "c", "")
     traced = TraceSelector([every, one, replace(ended, ip="192.0.2.1")])
-    assert traced.matching_trace_mask(message(), PHONE) == 1 | 2 | 4
+    assert traced.bitmask_of_matching_traces(message(), PHONE) == 1 | 2 | 4
     after = TraceSelector([every, one])
     after.inherit_traced_calls(traced)
-    assert after.matching_trace_mask(message(), CARRIER) == 1 | 2
+    assert after.bitmask_of_matching_traces(message(), CARRIER) == 1 | 2
     later = TraceSelector(
         [one, Trace(3, "d", "", ip="192.0.2.12"), Trace(4, "e", "", callee="4930222")]
     )
-    assert [later.matching_trace_mask(message(), side) for side in (PHONE, CARRIER)] == [
+    assert [later.bitmask_of_matching_traces(message(), side) for side in (PHONE, CARRIER)] == [
         2 | 16,
         2 | 8 | 16,
     ]
@@ -172,7 +179,7 @@ def test_one_call_can_match_several_traces():
     )
     last.inherit_traced_calls(later)
     assert (
-        last.matching_trace_mask(message(), parse_address(b"192.0.2.99", 5060).sockaddr)
+        last.bitmask_of_matching_traces(message(), parse_address(b"192.0.2.99", 5060).sockaddr)
         == 1 | 2 | 8
     )
-    assert last.matching_trace_mask(b"INVITE what is this", PHONE) == 1
+    assert last.bitmask_of_matching_traces(b"INVITE what is this", PHONE) == 1

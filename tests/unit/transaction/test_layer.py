@@ -11,10 +11,10 @@ from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
 from proxy.transaction.layer import Transaction, TransactionLayer, TransactionUser
 from proxy.transaction.states import (
+    TransactionCounterId,
     TransactionEvent,
     TransactionMatchResult,
     TransactionState,
-    TransactionStatisticIndex,
 )
 from proxy.transaction.timers import TimerConfig
 
@@ -39,7 +39,7 @@ class RecordingUser(TransactionUser):
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
         self.events.append(("transport", now))
 
-    def on_slow_response(self, client: Transaction, now: float) -> None:
+    def on_response_overdue(self, client_transaction: Transaction, now: float) -> None:
         self.events.append(("lagging", now))
 
     def on_transaction_released(self, transaction: Transaction) -> None:
@@ -138,7 +138,7 @@ def test_timer_a_doubles_without_bound_and_timer_b_ends_it():
         8: 1,
         9: 1,
         10: 3,
-        TransactionStatisticIndex.CLIENT_TIMEOUTS: 1,
+        TransactionCounterId.CLIENT_TIMEOUTS: 1,
     }
 
 
@@ -209,7 +209,7 @@ def test_timer_e_is_capped_at_t2_and_timer_f_ends_it():
         8: 1,
         9: 1,
         10: len(TIMER_E_TIMES) - 3,
-        TransactionStatisticIndex.CLIENT_TIMEOUTS: 1,
+        TransactionCounterId.CLIENT_TIMEOUTS: 1,
     }
     assert bench.empty
     assert len(bench.layer.timers) == 0
@@ -270,8 +270,8 @@ def test_timer_g_retransmits_a_failure_and_timer_h_ends_it():
     assert bench.advance_to(100) == TIMER_E_TIMES
     assert bench.empty
     assert nonzero_counters(bench) == {
-        TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS + 4: 1,
-        TransactionStatisticIndex.RESPONSE_RESENT: len(TIMER_E_TIMES),
+        TransactionCounterId.FINAL_RESPONSES_BY_CLASS + 4: 1,
+        TransactionCounterId.RESPONSE_RESENT: len(TIMER_E_TIMES),
     }
     assert len(bench.layer.timers) == 0
 
@@ -289,8 +289,8 @@ def test_an_ack_ends_timer_g_and_timer_i_the_transaction():
     bench.advance_to(6)
     assert bench.empty
     assert nonzero_counters(bench) == {
-        TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS + 4: 1,
-        TransactionStatisticIndex.RESPONSE_RESENT: 1,
+        TransactionCounterId.FINAL_RESPONSES_BY_CLASS + 4: 1,
+        TransactionCounterId.RESPONSE_RESENT: 1,
     }
     assert bench.receive(request("ACK")) == TransactionMatchResult.STRAY_ACK
     assert bench.receive(request()) == TransactionMatchResult.NEW_REQUEST
@@ -329,7 +329,7 @@ def test_completed_request_still_counts_for_its_call():
     bench, data = Bench(), request("BYE").data
     bench.layer.send_request(b"z9hG4bKa", "BYE", data, CALLEE, 0, bench.user, 0, 4711)
     bench.receive(response_message(200, "BYE"))
-    assert bench.layer.call_id_hashes() == {4711}
+    assert bench.layer.call_id_hashes_of_transactions() == {4711}
 
 
 def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
@@ -373,7 +373,7 @@ def test_timer_j_resends_the_last_response(status, rings):
     expected = [response_message(code, "MESSAGE").data for code in (100, status)]
     assert bench.sent == expected[:1] * 2 * rings + expected[1:] * 3
     assert nonzero_counters(bench) == {
-        TransactionStatisticIndex.FINAL_RESPONSES_BY_CLASS + status // 100: 1
+        TransactionCounterId.FINAL_RESPONSES_BY_CLASS + status // 100: 1
     }, "no timer has retransmitted the response"
     bench.advance_to(32)
     assert bench.empty
@@ -383,7 +383,10 @@ def test_unfinished_transactions_and_their_calls_are_reported():
     bench = Bench()
     bench.call()
     bench.serve()
-    assert (bench.layer.count_pending_transactions(), bench.layer.call_id_hashes()) == (
+    assert (
+        bench.layer.count_pending_transactions(),
+        bench.layer.call_id_hashes_of_transactions(),
+    ) == (
         2,
         {hash_call_id(b"c1")},
     )
@@ -441,7 +444,7 @@ def test_a_terminated_transaction_does_nothing_more():
 
 def test_transaction_abandoned_when_lagging_sends_nothing_more():
     class Leaving(RecordingUser):
-        def on_slow_response(self, client: Transaction, now: float) -> None:
+        def on_response_overdue(self, client: Transaction, now: float) -> None:
             bench.layer.abandon_transaction(client)
 
     bench = Bench()

@@ -17,7 +17,7 @@ from workers.runtime.user_cache import (
     apply_credential_invalidation,
     invalidate_peer_credentials,
 )
-from workers.runtime.worker_sync import refresh_worker_table_caches
+from workers.runtime.worker_sync import refresh_caches_in_all_workers
 
 _RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
 CLUSTERER_TIMEOUT_S: Final = 5.0
@@ -27,7 +27,7 @@ class ProvisioningChangeNotAppliedError(Exception):
     """A change is stored in the database, but the server may still be using the old data."""
 
 
-class ProvisioningChangeActivator(CommandGroup):
+class ProvisioningChangeApplier(CommandGroup):
     """Makes a provisioning change take effect once it has been committed to the database.
 
     It updates the caches of this node and asks the other cluster nodes to update theirs.
@@ -50,7 +50,7 @@ class ProvisioningChangeActivator(CommandGroup):
             raise ProvisioningChangeNotAppliedError(str(error)) from None
         finally:
             # storage and the clusterer pass on removed registrations
-            self._process_context.waker_for_table_change_readers.wake()
+            self._process_context.waker_for_table_change_readers.wake_readers()
 
     def _reload_table(self, table: str) -> None:
         process_context = self._process_context
@@ -60,7 +60,7 @@ class ProvisioningChangeActivator(CommandGroup):
             # The command can return for an older load. After the first round the first worker has
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
-                refresh_worker_table_caches(
+                refresh_caches_in_all_workers(
                     process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES
                 )
         elif any(
@@ -68,11 +68,13 @@ class ProvisioningChangeActivator(CommandGroup):
             for gateway in process_context.config.gateways.values()
         ):
             self._control_command_registry.call("dr_reload", {})
-            refresh_worker_table_caches(process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
+            refresh_caches_in_all_workers(
+                process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS
+            )
 
     def _invalidate_cached_users(self, changes: ChangedRecords) -> None:
         # A lookup that read the old row must be cached before the drop, not after it.
-        refresh_worker_table_caches(
+        refresh_caches_in_all_workers(
             self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES
         )
         names = changes.changed_users_and_aliases | changes.removed_users

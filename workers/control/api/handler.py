@@ -17,7 +17,7 @@ import h11
 from sqlalchemy import Connection
 
 from workers.control.api.activation import (
-    ProvisioningChangeActivator,
+    ProvisioningChangeApplier,
     ProvisioningChangeNotAppliedError,
 )
 from workers.control.api.requests import (
@@ -29,7 +29,7 @@ from workers.control.api.requests import (
     parse_record_id,
 )
 from workers.control.commands import CommandRegistry
-from workers.provisioning.problems import ApiProblem, conflict_problem, invalid_value_problem
+from workers.provisioning.problems import ApiProblem, invalid_value_problem, make_http_409_error
 from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -72,7 +72,7 @@ class RequestHandler:
         target: ResolvedApiPath,
     ) -> None:
         self._process_context, self._config = process_context, process_context.config
-        self._change_activator = ProvisioningChangeActivator(process_context, commands)
+        self._change_activator = ProvisioningChangeApplier(process_context, commands)
         self._write_lock_fd = lock_fd
         self._parsed_request_path, self._api_resource_type = target, target.resource
         self._databases = [
@@ -266,4 +266,4 @@ class RequestHandler:
             raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
         except SqlStatementRejected as error:
             reason = _ERROR_PREFIX_PATTERN.sub(r"\1", str(error)).strip()
-            raise conflict_problem((), f"table {table} rejected the values: {reason}") from None
+            raise make_http_409_error((), f"table {table} rejected the values: {reason}") from None

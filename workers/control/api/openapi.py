@@ -104,7 +104,7 @@ def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
         [
             (model, "validation")
             for resource in resources
-            for model in (resource.body_model, resource.batch_model)
+            for model in (resource.body_model, resource.patch_request_model)
         ],
         ref_template=_SCHEMA_REF_PREFIX + "{model}",
         schema_generator=_SchemaGeneratorWithoutTitles,
@@ -148,7 +148,7 @@ def _operations_for_collection(resource: ApiResource) -> JsonObject:
         "get": _build_operation(resource, f"list_{name}", {200: page})
         | {"parameters": list(_PAGING_PARAMETERS)},
         "patch": _build_operation(resource, f"change_{name}", {200: counts}, 400, 413)
-        | {"requestBody": _request_body(resource.batch_model)},
+        | {"requestBody": _request_body(resource.patch_request_model)},
     }
 
 

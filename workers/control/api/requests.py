@@ -19,7 +19,7 @@ from workers.provisioning.problems import (
     problem_from_validation_error,
 )
 from workers.provisioning.resources import API_RESOURCES_BY_NAME, ApiResource
-from workers.provisioning.store import RecordToWrite
+from workers.provisioning.store import ApiWriteOperation
 from workers.settings.sections import Config
 
 BASE_PATH: Final = "/api/v1"
@@ -52,7 +52,7 @@ class ResolvedApiPath(NamedTuple):
 class WriteRequest:
     """The validated changes of a PUT, DELETE or PATCH."""
 
-    records_to_put: list[RecordToWrite[Any]] = field(default_factory=list)
+    records_to_put: list[ApiWriteOperation[Any]] = field(default_factory=list)
     # ids and their locations
     ids_to_delete: list[tuple[str, FieldPath]] = field(default_factory=list)
     is_create_only: bool = False
@@ -120,7 +120,7 @@ def parse_put(
     fields = _load_json(body)
     if isinstance(fields, dict) and fields.get("id") == record_id:
         del fields["id"]  # lets a client send back what it got from GET
-    entry = RecordToWrite(record_id, _validate(resource.body_model, fields))
+    entry = ApiWriteOperation(record_id, _validate(resource.body_model, fields))
     return WriteRequest(records_to_put=[entry], is_create_only=condition is not None)
 
 
@@ -128,7 +128,7 @@ def parse_batch(resource: ApiResource, body: bytes, config: Config) -> WriteRequ
     """Parse and validate a provisioning PATCH request, and return the writes and deletions that it
     asks for.
     """
-    batch: Any = _validate(resource.batch_model, _load_json(body))
+    batch: Any = _validate(resource.patch_request_model, _load_json(body))
     if len(batch.put) + len(batch.delete) > MAX_RECORDS_PER_BATCH_REQUEST:
         raise invalid_value_problem(
             (), f"put and delete may have {MAX_RECORDS_PER_BATCH_REQUEST:,} entries in total"
@@ -136,7 +136,7 @@ def parse_batch(resource: ApiResource, body: bytes, config: Config) -> WriteRequ
     write = WriteRequest()
     for index, record in enumerate(batch.put):
         record_id = _canonical_id(resource, record.id, ("put", index, "id"), config)
-        write.records_to_put.append(RecordToWrite(record_id, record, ("put", index)))
+        write.records_to_put.append(ApiWriteOperation(record_id, record, ("put", index)))
     for index, raw_id in enumerate(batch.delete):
         path = ("delete", index)
         write.ids_to_delete.append((_canonical_id(resource, raw_id, path, config), path))

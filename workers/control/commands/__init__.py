@@ -134,9 +134,9 @@ class CommandRegistry(CommandGroup):
             )
         return invoke_command(method, params)
 
-    def can_run_without_fork(self, name: str) -> bool:
+    def can_run_without_subprocess(self, name: str) -> bool:
         """Return True if the command is fast enough to run without forking."""
-        return getattr(self._find_command(name), "can_run_without_fork", False)
+        return getattr(self._find_command(name), "can_run_without_subprocess", False)
 
     def _find_command(self, name: str) -> Callable[..., Any] | None:
         return _resolve_command(name, self._commands)

@@ -13,8 +13,8 @@ from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     CommandGroup,
+    bytes_to_json_safe_str,
     command,
-    decode_for_json,
     runs_in_control_process,
 )
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
@@ -127,8 +127,8 @@ class AccessCommands(CommandGroup):
         return {
             "Domains": [
                 {
-                    "name": decode_for_json(row[0] or b""),
-                    "attributes": decode_for_json(row[1] or b""),
+                    "name": bytes_to_json_safe_str(row[0] or b""),
+                    "attributes": bytes_to_json_safe_str(row[1] or b""),
                     "accept_subdomain": int((row[2] or b"0") != b"0"),
                 }
                 for row in self._read_cached_db_table_rows(DOMAIN_CACHED_TABLE_ID)
@@ -168,8 +168,8 @@ class AccessCommands(CommandGroup):
         if translation is None:
             raise CommandError(NOT_FOUND, "No translation")
         return {
-            "Output": decode_for_json(translation.number),
-            "ATTRIBUTES": decode_for_json(translation.attrs),
+            "Output": bytes_to_json_safe_str(translation.number),
+            "ATTRIBUTES": bytes_to_json_safe_str(translation.attrs),
         }
 
     def _dump_addresses(self, hosts_not_subnets: bool) -> dict[str, Any]:
@@ -182,27 +182,27 @@ class AccessCommands(CommandGroup):
         ]
         return {"Partitions": [{"name": "default", "Destinations": rows}]}
 
-    def _reload_cached_db_table(self, list_id: int) -> str:
+    def _reload_cached_db_table(self, table_id: int) -> str:
         """Make one worker reload the domain, address or dialplan list from the database.
 
-        `list_id` identifies the list. Return "OK" once the new rows are available to all workers.
+        `table_id` identifies the list. Return "OK" once the new rows are available to all workers.
         """
-        shared_lists, list_index = self._require_access_control_tables().locate_shared_table_copy(
-            list_id
+        shared_lists, list_index = (
+            self._require_access_control_tables().locate_cached_database_table(table_id)
         )
-        old_generation = shared_lists.generation(list_index)
+        old_generation = shared_lists.table_version(list_index)
         worker = self._process_context.tables.worker_by_call_id_shard.owning_worker(
             0
         )  # any active worker will do
         if not send_internal_message(
-            self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((list_id,))
+            self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((table_id,))
         ):
             raise CommandError(
                 _UNAVAILABLE_ERROR_CODE, "The first worker's inbox is full: try again"
             )
 
         def check_published() -> str | None:
-            return "OK" if shared_lists.generation(list_index) != old_generation else None
+            return "OK" if shared_lists.table_version(list_index) != old_generation else None
 
         result = self._poll_until(
             check_published,
@@ -215,9 +215,9 @@ class AccessCommands(CommandGroup):
             )
         return result
 
-    def _read_cached_db_table_rows(self, list_id: int) -> list[list[bytes | None]]:
-        shared_lists, list_index = self._require_access_control_tables().locate_shared_table_copy(
-            list_id
+    def _read_cached_db_table_rows(self, table_id: int) -> list[list[bytes | None]]:
+        shared_lists, list_index = (
+            self._require_access_control_tables().locate_cached_database_table(table_id)
         )
         for _ in range(10):
             published = shared_lists.read_rows(list_index)

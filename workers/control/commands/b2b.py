@@ -11,8 +11,8 @@ from proxy.dialog.bridge import (
     STEP_TRANSFEREE_NOT_YET_CALLED,
     CallPartyReference,
     TransferState,
-    mark_party_as_departed,
-    read_bridge,
+    mark_party_as_having_left,
+    read_bridge_state,
     read_transfer_state,
     store_transfer_state,
 )
@@ -30,8 +30,8 @@ from workers.control.commands.command import (
     NOT_FOUND,
     SERVICE_UNAVAILABLE,
     CommandError,
+    bytes_to_json_safe_str,
     command,
-    decode_for_json,
 )
 from workers.control.commands.dialog_base import DialogCommandBase
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
@@ -51,14 +51,14 @@ LEG_TYPE_SERVER, LEG_TYPE_CLIENT = (
 class B2bSessionParty(NamedTuple):
     """One party of a B2BUA session: the caller or callee of a dialog, with that dialog's record."""
 
-    call_endpoint: CallPartyReference
+    call_party: CallPartyReference
     dialog_record: DialogRecord
 
     @property
     def dialog_id(self) -> str:
         """The party's dialog id as commands accept it: callid;from-tag;to-tag."""
-        call_id, caller = self.call_endpoint.dialog_key.split(b"\0")[:2]
-        return decode_for_json(b";".join([call_id, caller, self.call_endpoint.callee_tag]))
+        call_id, caller = self.call_party.dialog_key.split(b"\0")[:2]
+        return bytes_to_json_safe_str(b";".join([call_id, caller, self.call_party.callee_tag]))
 
 
 class ClickToDialParty(NamedTuple):
@@ -67,7 +67,7 @@ class ClickToDialParty(NamedTuple):
     uri: bytes
     display_name: bytes  # caller name shown to this party
 
-    def from_header_for_caller(self, caller: bytes) -> bytes:
+    def build_from_header(self, caller: bytes) -> bytes:
         """Return the From header value, without a tag, for the INVITE that is sent to this party.
 
         It consists of the URI `caller` and this object's `display_name`.
@@ -104,13 +104,12 @@ class B2bCommands(DialogCommandBase):
         if (
             flag is None
             and ";" in dialog_id
-            and session_parties[0].call_endpoint.dialog_key
-            != session_parties[1].call_endpoint.dialog_key
+            and session_parties[0].call_party.dialog_key != session_parties[1].call_party.dialog_key
         ):
             session_party = next(
-                party for party in session_parties if party.call_endpoint.dialog_key == dialog.key
+                party for party in session_parties if party.call_party.dialog_key == dialog.key
             )
-        self._start_transfer(session_party.call_endpoint, target, media_uri)
+        self._start_transfer(session_party.call_party, target, media_uri)
         return "OK"
 
     @command
@@ -146,14 +145,14 @@ class B2bCommands(DialogCommandBase):
             payload = dialog.encoded_record
             if not (
                 is_dialog_in_b2bua_mode(payload)
-                or read_bridge(payload)
+                or read_bridge_state(payload)
                 or read_transfer_state(payload)
             ):
                 continue
             with suppress(CorruptRecord):
                 session_parties = self._connected_parties(dialog)
                 if session_parties:
-                    sessions[session_parties[0].call_endpoint.dialog_key] = _format_session(
+                    sessions[session_parties[0].call_party.dialog_key] = _format_session(
                         session_parties
                     )
         return {"Tuples": list(sessions.values())}
@@ -197,7 +196,7 @@ class B2bCommands(DialogCommandBase):
         Normally these are the dialog's caller and callee. If the dialog is bridged to a second
         dialog, there is one party from each, and the party from the older dialog comes first.
         """
-        record, bridge = dialog.record(), read_bridge(dialog.encoded_record)
+        record, bridge = dialog.record(), read_bridge_state(dialog.encoded_record)
         if bridge is None:
             tag = next((leg.tag for leg in record.callees if leg.is_confirmed), None)
             if tag is None:
@@ -205,9 +204,9 @@ class B2bCommands(DialogCommandBase):
             caller = CallPartyReference(dialog.key, dialog.did, tag, True)
             return [
                 B2bSessionParty(caller, record),
-                B2bSessionParty(caller.other_party_endpoint, record),
+                B2bSessionParty(caller.opposite_party, record),
             ]
-        partner = bridge.bridged_endpoint
+        partner = bridge.bridged_call_reference
         partner_dialog = (
             None
             if partner is None
@@ -215,12 +214,12 @@ class B2bCommands(DialogCommandBase):
         )
         if partner is None or partner_dialog is None or not partner_dialog.is_live:
             return []
-        call_end = CallPartyReference(
+        call_party = CallPartyReference(
             dialog.key, dialog.did, bridge.callee_tag, not bridge.has_caller_left
         )
         session_parties = [
-            B2bSessionParty(call_end, record),
-            B2bSessionParty(partner.other_party_endpoint, partner_dialog.record()),
+            B2bSessionParty(call_party, record),
+            B2bSessionParty(partner.opposite_party, partner_dialog.record()),
         ]
         return sorted(
             session_parties,
@@ -259,7 +258,7 @@ class B2bCommands(DialogCommandBase):
             record.next_check_at = now
             return True
 
-        if dialog is None or not dialog.is_live or not dialog.edit_record(store_transfer):
+        if dialog is None or not dialog.is_live or not dialog.modify_record(store_transfer):
             raise CommandError(
                 _CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
             )
@@ -277,7 +276,7 @@ class B2bCommands(DialogCommandBase):
         """
         tokens = secrets.token_hex(8).encode(), secrets.token_hex(8).encode()
         renegotiate = self._process_context.config.dialog.renegotiate
-        dialog = create_originated_call(
+        dialog = create_click_to_dial_dialog(
             self._require_dialog_tracker(), first, second, variables, tokens, renegotiate
         )
         if dialog is None:
@@ -290,35 +289,36 @@ class B2bCommands(DialogCommandBase):
         )
 
 
-def create_originated_call(
+def create_click_to_dial_dialog(
     tracker: DialogTracker,
-    first: ClickToDialParty,
-    second: ClickToDialParty,
+    first_party: ClickToDialParty,
+    second_party: ClickToDialParty,
     variables: dict[bytes, bytes],
     tokens: tuple[bytes, bytes],
     renegotiate: bool = False,
 ) -> Dialog | None:
-    """Create the dialog record for a click-to-dial call, in which a worker will call `first` and
-    connect it to `second`.
+    """Create the dialog record for a click-to-dial call, in which a worker will call `first_party`
+    and connect it to `second_party`.
 
     Return None if the dialog table is full or the variables do not fit into the record.
 
     Args:
         variables: The dialog variables to set.
-        tokens: Two random strings, which identify the call to `first` and the call to `second`.
-        renegotiate: If True, the SDP offer comes from `first`, and `second` answers it.
+        tokens: Two random strings, which identify the call to `first_party` and the call to
+        `second_party`. renegotiate: If True, the SDP offer comes from `first_party`, and
+        `second_party` answers it.
     """
-    invite = _build_first_invite(first, second, tokens[0])
+    invite = _build_first_invite(first_party, second_party, tokens[0])
     dialog = tracker.create(parse(invite), b"", layout.FLAG_HAS_BRIDGE_STATE)
     if dialog is None:
         return None
     end = CallPartyReference(dialog.key, dialog.did, b"", True)
     transfer_state = make_server_initiated_transfer(
         end,
-        second.uri,
+        second_party.uri,
         tokens[1],
         _CLICK_TO_DIAL_COMMAND_NAME,
-        second.from_header_for_caller(first.uri),
+        second_party.build_from_header(first_party.uri),
     )
     transfer_state.has_transferor_left = 1
     initial_state = TransferState(
@@ -331,12 +331,12 @@ def create_originated_call(
     initial_state.needs_transferee_offer = int(renegotiate)
 
     def store_transfer(record: DialogRecord) -> bool:
-        mark_party_as_departed(record, end)
+        mark_party_as_having_left(record, end)
         store_transfer_state(record, initial_state)
         record.next_check_at = tracker.store.wall
         return True
 
-    if all(dialog.set_variable(*item) for item in variables.items()) and dialog.edit_record(
+    if all(dialog.set_variable(*item) for item in variables.items()) and dialog.modify_record(
         store_transfer
     ):
         return dialog
@@ -369,7 +369,7 @@ def _build_first_invite(first: ClickToDialParty, second: ClickToDialParty, token
         b"INVITE %b SIP/2.0" % first.uri,
         b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % token,
         b"Max-Forwards: 70",
-        b"From: %b;tag=%b" % (first.from_header_for_caller(second.uri), token),
+        b"From: %b;tag=%b" % (first.build_from_header(second.uri), token),
         b"To: <%b>" % first.uri,
         b"Call-ID: %b@b2b" % token,
         b"CSeq: 1 INVITE",
@@ -407,7 +407,7 @@ def _format_session(parties: list[B2bSessionParty]) -> dict[str, Any]:
         else SESSION_STATE_BRIDGED,
         "lifetime": first.timeout_at,
         "db_flag": 0,
-        "scenario": decode_for_json(first.variables.get(b"scenario", b"")),
+        "scenario": bytes_to_json_safe_str(first.variables.get(b"scenario", b"")),
         "SERVERS": [item for item in formatted if item["type"] == LEG_TYPE_SERVER],
         "CLIENTS": [item for item in formatted if item["type"] == LEG_TYPE_CLIENT],
         "BRIDGE_ENTITIES": formatted,
@@ -427,8 +427,8 @@ def _format_session_party(
         "disconnected": 0,
         "state": _LEG_STATE_CONFIRMED,
         "no": index,
-        "type": LEG_TYPE_SERVER if party.call_endpoint.is_caller else LEG_TYPE_CLIENT,
+        "type": LEG_TYPE_SERVER if party.call_party.is_caller else LEG_TYPE_CLIENT,
         "peer": peer.dialog_id,
-        "to_uri": decode_for_json(party.dialog_record.to_uri),
-        "from_uri": decode_for_json(party.dialog_record.from_uri),
+        "to_uri": bytes_to_json_safe_str(party.dialog_record.to_uri),
+        "from_uri": bytes_to_json_safe_str(party.dialog_record.from_uri),
     }

@@ -58,7 +58,7 @@ def runs_in_control_process(function: FunctionT) -> FunctionT:
 
     The command must be fast at any table size. All other commands run in a forked process.
     """
-    function.can_run_without_fork = True  # type: ignore[attr-defined]
+    function.can_run_without_subprocess = True  # type: ignore[attr-defined]
     return function
 
 
@@ -122,7 +122,7 @@ def invoke_command(method: Callable[..., Any], params: list[Any] | dict[str, Any
     return method(*bound.args, **bound.kwargs)
 
 
-def decode_for_json(value: bytes) -> str:
+def bytes_to_json_safe_str(value: bytes) -> str:
     """Decode message bytes for JSON output, escaping invalid UTF-8."""
     return value.decode("utf-8", "backslashreplace")
 

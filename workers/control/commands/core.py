@@ -18,7 +18,7 @@ from workers.control.commands.command import (
     command,
     runs_in_control_process,
 )
-from workers.control.health import database_not_loaded_reason, get_health_sources
+from workers.control.health import collect_health_check_inputs, database_not_loaded_reason
 from workers.control.statistics import NodeStatistics
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW, LEVEL_NUMBER_BY_NAME
@@ -43,7 +43,9 @@ class CoreCommands(CommandGroup):
     @command
     def uptime(self) -> dict[str, str]:
         """Show the start time and uptime. Fails until the database has been loaded."""
-        if reason := database_not_loaded_reason(get_health_sources(self._process_context.tables)):
+        if reason := database_not_loaded_reason(
+            collect_health_check_inputs(self._process_context.tables)
+        ):
             raise CommandError(SERVICE_UNAVAILABLE, f"Not serving yet: {reason}")
         now, started_at = int(time.time()), self._process_table.read_row(0).started_at
         return {
@@ -129,7 +131,7 @@ class CoreCommands(CommandGroup):
     @command
     def list_statistics(self, statistics: list[str] | None = None) -> dict[str, str]:
         """List statistics with their type: incremental (counter) or non-incremental (gauge)."""
-        return self._statistics.select_statistic_types(statistics or ["all"])
+        return self._statistics.metric_type_by_statistic(statistics or ["all"])
 
     @runs_in_control_process
     @command

@@ -9,22 +9,22 @@ from typing import Any, Final
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import call_history_event, caller_account
+from proxy.dialog.ended_call import build_call_history_entry, caller_account
 from proxy.dialog.local_requests import HEADER_LINES_PATTERN
 from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.record import read_dialog_id
 from proxy.errors import CorruptRecord, UnknownDialogProfile
 from proxy.registrar.binding import decode_bindings
-from proxy.shm.event_ring import normalize_search_key
+from proxy.shm.event_ring import normalize_search_term
 from proxy.sip.socket_names import to_opensips_socket
 from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, watched_aor
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
     CommandError,
+    bytes_to_json_safe_str,
     command,
-    decode_for_json,
 )
 from workers.control.commands.dialog_base import DIALOGS_DISABLED_MESSAGE, DialogCommandBase
 
@@ -46,16 +46,16 @@ def _format_dialog(record: DialogRecord) -> dict[str, Any]:
         "datestart": _format_date(start),
         "timeout": timeout,
         "dateout": _format_date(timeout),
-        "callid": decode_for_json(record.call_id),
-        "from_uri": decode_for_json(record.from_uri),
-        "to_uri": decode_for_json(record.to_uri),
-        "caller_tag": decode_for_json(caller.tag),
-        "caller_contact": decode_for_json(caller.contact),
+        "callid": bytes_to_json_safe_str(record.call_id),
+        "from_uri": bytes_to_json_safe_str(record.from_uri),
+        "to_uri": bytes_to_json_safe_str(record.to_uri),
+        "caller_tag": bytes_to_json_safe_str(caller.tag),
+        "caller_contact": bytes_to_json_safe_str(caller.contact),
         "callee_cseq": str(max((leg.cseq for leg in callees), default=0)),
-        "caller_route_set": decode_for_json(caller.route_set),
+        "caller_route_set": bytes_to_json_safe_str(caller.route_set),
         "caller_bind_addr": _format_socket(caller),
-        "caller_sdp": decode_for_json(caller.sdp),
-        "caller_sent_sdp": decode_for_json(caller.sdp),
+        "caller_sdp": bytes_to_json_safe_str(caller.sdp),
+        "caller_sent_sdp": bytes_to_json_safe_str(caller.sdp),
         "CALLEES": [_format_callee(leg) for leg in callees],
     }
 
@@ -66,12 +66,13 @@ def _format_dialog_with_context(record: DialogRecord) -> dict[str, Any]:
         **_format_dialog(record),
         "context": {
             "values": [
-                {decode_for_json(name): decode_for_json(value)}
+                {bytes_to_json_safe_str(name): bytes_to_json_safe_str(value)}
                 for name, value in record.variables.items()
                 if name != VARIABLE_NAME_FOR_OPENSIPS_DATA
             ],
             "profiles": [
-                {decode_for_json(name): decode_for_json(value)} for name, value in record.profiles
+                {bytes_to_json_safe_str(name): bytes_to_json_safe_str(value)}
+                for name, value in record.profiles
             ],
         },
     }
@@ -85,12 +86,14 @@ def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any
     with suppress(CorruptRecord):
         return [
             {
-                "pres_uri": f"sip:{decode_for_json(aor)}",
-                "watcher": decode_for_json(binding.extension_fields.get(WATCHER_URI_FIELD, b"")),
-                "event": decode_for_json(binding.extension_fields.get(EVENT_FIELD, b"")),
+                "pres_uri": f"sip:{bytes_to_json_safe_str(aor)}",
+                "watcher": bytes_to_json_safe_str(
+                    binding.optional_fields.get(WATCHER_URI_FIELD, b"")
+                ),
+                "event": bytes_to_json_safe_str(binding.optional_fields.get(EVENT_FIELD, b"")),
                 "expires": binding.expires_at - now,
-                "contact": decode_for_json(binding.contact),
-                "callid": decode_for_json(binding.call_id),
+                "contact": bytes_to_json_safe_str(binding.contact),
+                "callid": bytes_to_json_safe_str(binding.call_id),
                 "node": binding.origin_node,
             }
             for binding in decode_bindings(payload)
@@ -101,18 +104,18 @@ def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any
 
 def _format_callee(leg: Leg) -> dict[str, Any]:
     return {
-        "callee_tag": decode_for_json(leg.tag),
-        "callee_contact": decode_for_json(leg.contact),
+        "callee_tag": bytes_to_json_safe_str(leg.tag),
+        "callee_contact": bytes_to_json_safe_str(leg.contact),
         "caller_cseq": str(leg.caller_cseq),
-        "callee_route_set": decode_for_json(leg.route_set),
+        "callee_route_set": bytes_to_json_safe_str(leg.route_set),
         "callee_bind_addr": _format_socket(leg),
-        "callee_sdp": decode_for_json(leg.sdp),
-        "callee_sent_sdp": decode_for_json(leg.sdp),
+        "callee_sdp": bytes_to_json_safe_str(leg.sdp),
+        "callee_sent_sdp": bytes_to_json_safe_str(leg.sdp),
     }
 
 
 def _format_socket(leg: Leg) -> str:
-    return decode_for_json(to_opensips_socket(leg.socket)) if leg.socket else ""
+    return bytes_to_json_safe_str(to_opensips_socket(leg.socket)) if leg.socket else ""
 
 
 def _format_date(seconds: int) -> str:
@@ -146,12 +149,12 @@ class DialogCommands(DialogCommandBase):
         search_bytes, dialogs = about.strip().encode(), []
         for dialog in self._iter_dialogs():
             # a cheap prefilter that rules out most dialogs
-            if normalize_search_key(search_bytes) in dialog.key + dialog.encoded_record:
+            if normalize_search_term(search_bytes) in dialog.key + dialog.encoded_record:
                 record = dialog.record()
-                if call_history_event(record).matches_search(search_bytes):
+                if build_call_history_entry(record).matches_search(search_bytes):
                     dialogs.append(
                         _format_dialog(record)
-                        | {"account": decode_for_json(caller_account(record))}
+                        | {"account": bytes_to_json_safe_str(caller_account(record))}
                     )
         return {"Dialogs": dialogs}
 
@@ -196,7 +199,10 @@ class DialogCommands(DialogCommandBase):
                 profile.encode(), int(time.time())
             )
         )
-        return [{"value": decode_for_json(value) or None, "count": size} for value, size in counts]
+        return [
+            {"value": bytes_to_json_safe_str(value) or None, "count": size}
+            for value, size in counts
+        ]
 
     @command
     def profile_list_dlgs(self, profile: str, value: str = "") -> dict[str, Any]:
@@ -215,7 +221,7 @@ class DialogCommands(DialogCommandBase):
         subscriptions: list[dict[str, Any]] = []
         for key, payload in self._scan_records(table):
             watched_key = watched_aor(key)
-            if aor.removeprefix("sip:") in {"", decode_for_json(watched_key)}:
+            if aor.removeprefix("sip:") in {"", bytes_to_json_safe_str(watched_key)}:
                 subscriptions += _format_watchers(watched_key, payload, now)
         return {"Subscriptions": subscriptions}
 
@@ -226,8 +232,8 @@ class DialogCommands(DialogCommandBase):
         names = self._require_dialog_tracker().store.profiles.takes_value_by_profile_name
         configured = {*config.dialog.profiles, *config.dialog.profiles_no_value}
         if config.gateways:
-            configured.add(decode_for_json(GATEWAY_CALLS_PROFILE))
-        profiles = [(decode_for_json(name), has_value) for name, has_value in names.items()]
+            configured.add(bytes_to_json_safe_str(GATEWAY_CALLS_PROFILE))
+        profiles = [(bytes_to_json_safe_str(name), has_value) for name, has_value in names.items()]
         return {
             "Profiles": [
                 {"name": name, "has value": t} for name, t in profiles if name in configured
@@ -305,8 +311,8 @@ class DialogCommands(DialogCommandBase):
             dialog_records = [
                 record
                 for record in (dialog.record() for dialog in self._iter_dialogs(include_ended))
-                if decode_for_json(record.call_id) == callid
-                and from_tag in {"", decode_for_json(record.caller.tag)}
+                if bytes_to_json_safe_str(record.call_id) == callid
+                and from_tag in {"", bytes_to_json_safe_str(record.caller.tag)}
             ]
             if not dialog_records:
                 raise CommandError(NOT_FOUND, _NO_DIALOG_MESSAGE)

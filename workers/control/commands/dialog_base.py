@@ -21,7 +21,7 @@ from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     CommandGroup,
-    decode_for_json,
+    bytes_to_json_safe_str,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker
@@ -86,7 +86,7 @@ class DialogCommandBase(CommandGroup):
                 record = dialog.record()
                 if dialog_id in (record.did, str(record.db_id)):
                     return dialog
-                if dialog_id == decode_for_json(record.call_id):
+                if dialog_id == bytes_to_json_safe_str(record.call_id):
                     entries.append((record.created_ms, record.dialog_id_serial_number, dialog))
         return min(entries)[2] if entries else None
 
@@ -111,7 +111,7 @@ class DialogCommandBase(CommandGroup):
             return
         if headers and not dialog.set_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
-        dialog.edit_record(
+        dialog.modify_record(
             partial(mark_for_termination, now=self._require_dialog_tracker().store.wall)
         )
         send_to_worker_of_call(
@@ -127,14 +127,14 @@ class DialogCommandBase(CommandGroup):
         """
         store = self._require_dialog_tracker().store
         for _ in range(MAX_WRITE_ATTEMPTS):
-            payload, commit_stamp = store.read_record(dialog.key)
+            payload, cas_token = store.read_record(dialog.key)
             if payload is None:
                 return
             record = decode_dialog_record(dialog.key, payload)
             if not mark_for_termination(record, store.wall):
                 return
             record.version = store.version_clock.next_version(store.wall_ms, record.version)
-            if store.commit_record(dialog.key, commit_stamp, encode_dialog_record(record)):
+            if store.commit_record(dialog.key, cas_token, encode_dialog_record(record)):
                 return
 
 

@@ -18,7 +18,7 @@ from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, gateway_quota
 from proxy.errors import TableFull
 from proxy.features.gateways.registration import REGISTRATION_STATE_NAMES
 from proxy.gateways import health
-from proxy.gateways.gateway import PROBE_NEVER, GatewayEntry, gateway_dialog_profile_value
+from proxy.gateways.gateway import PROBE_NEVER, GatewayEntry, gateway_call_counter_key
 from proxy.gateways.routes import DynamicRouter
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
@@ -45,9 +45,9 @@ from workers.control.commands.command import (
     SERVER_ERROR,
     CommandError,
     CommandGroup,
+    bytes_to_json_safe_str,
     command,
     convert_parameter,
-    decode_for_json,
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
@@ -56,7 +56,7 @@ from workers.runtime.gateways import (
     GatewaySetDefinition,
     build_carrier_entry,
     build_gateways,
-    set_enabled_override,
+    override_gateway_admin_state,
     sync_gateway_disabled_flags,
     unique_gateway_entries,
 )
@@ -215,7 +215,7 @@ class GatewayCommands(GatewayTableCommands):
         if new_capacity > _MAX_GATEWAY_CALL_CAPACITY:
             raise CommandError(INVALID_PARAMS, "Invalid params: new_capacity is too large")
         capacities[res_name] = max(0, new_capacity)
-        name = gateway_dialog_profile_value(entry.name, res_name).encode()
+        name = gateway_call_counter_key(entry.name, res_name).encode()
         if name in entry.resource_limits:  # a worker may not have allocated this row yet
             self._state_table.find_or_allocate_row(name, int(time.time()))
         if (row := self._state_table.find_row(name)) >= 0:
@@ -445,7 +445,7 @@ class GatewayCommands(GatewayTableCommands):
         return router
 
     def _set_enabled(self, entry: GatewayEntry, enabled: bool) -> None:
-        set_enabled_override(entry, enabled, self._cluster_wide_gateway_states, wall_ms())
+        override_gateway_admin_state(entry, enabled, self._cluster_wide_gateway_states, wall_ms())
         self._state_table.write_u32(self._state_row(entry), IS_DISABLED_FIELD, not enabled)
 
     def _is_enabled(self, entry: GatewayEntry) -> bool:
@@ -475,7 +475,7 @@ class GatewayCommands(GatewayTableCommands):
         unnamed_load = self._active_calls(entry) - sum(loads.values())
         resources = []
         for resource, limit in entry.call_limits_by_resource.items():
-            name = gateway_dialog_profile_value(entry.name, resource).encode()
+            name = gateway_call_counter_key(entry.name, resource).encode()
             row = self._state_table.find_row(name if name in loads else entry.name.encode())
             override = self._state_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
             limit = override - 1 if override else limit
@@ -576,9 +576,11 @@ class GatewayCommands(GatewayTableCommands):
         """
         local_site = self._process_context.config.node.site.encode()
         states: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        for record in self._cluster_wide_gateway_states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH):
+        for record in self._cluster_wide_gateway_states.iter_states_of_type(
+            RECORD_KIND_GATEWAY_HEALTH
+        ):
             site, name = (
-                decode_for_json(item)
+                bytes_to_json_safe_str(item)
                 for item in (record.gateway_or_node_key[0], record.gateway_or_node_key[-1])
             )
             if record.gateway_or_node_key[0] != local_site:

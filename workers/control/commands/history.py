@@ -11,13 +11,13 @@ from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
-from proxy.shm.event_ring import normalize_search_key
+from proxy.shm.event_ring import normalize_search_term
 from proxy.shm.history import (
     MAX_EVENTS_TO_CHECK_FOR_DUPLICATES,
     UNREGISTRATION_EVENT_KINDS,
+    CallAndRegistrationHistory,
     EventCategory,
     EventKind,
-    History,
     HistoryEvent,
 )
 from proxy.sip.address import parse_hostport_with_uri_params
@@ -25,8 +25,8 @@ from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     CommandGroup,
+    bytes_to_json_safe_str,
     command,
-    decode_for_json,
 )
 from workers.control.commands.location import live_bindings
 from workers.control.event_text import (
@@ -92,7 +92,7 @@ class HistoryCommands(CommandGroup):
             "begins": _format_timestamp_ms(oldest_ms) if oldest_ms else None,
         }
         if len(names) > 1:
-            result["perhaps"] = [decode_for_json(name) for name in names]
+            result["perhaps"] = [bytes_to_json_safe_str(name) for name in names]
         return result
 
     @command
@@ -125,15 +125,15 @@ class HistoryCommands(CommandGroup):
         states = [(self._binding_state(item), item) for item in bindings]
         state, binding = max(states, key=lambda item: PHONE_STATE_ORDER.index(item[0]))
         registered_since = (
-            int(binding.extension_fields.get(REGISTERED_SINCE_FIELD, b"0")) or binding.modified_at
+            int(binding.optional_fields.get(REGISTERED_SINCE_FIELD, b"0")) or binding.modified_at
         )
         source = binding.received or binding.contact.partition(b":")[2].rpartition(b"@")[2]
         return {
-            "phone": decode_for_json(key),
+            "phone": bytes_to_json_safe_str(key),
             "state": state,
             "since": format_clock_time(registered_since),
-            "from": decode_for_json(source.partition(b";")[0]),
-            "agent": decode_for_json(binding.user_agent),
+            "from": bytes_to_json_safe_str(source.partition(b";")[0]),
+            "agent": bytes_to_json_safe_str(binding.user_agent),
         }
 
     def _binding_state(self, binding: Binding) -> str:
@@ -145,7 +145,7 @@ class HistoryCommands(CommandGroup):
             return PHONE_STATE_REACHABLE
         return (
             PHONE_STATE_PUSH_ONLY
-            if PUSH_TOKEN_FIELD in binding.extension_fields
+            if PUSH_TOKEN_FIELD in binding.optional_fields
             else PHONE_STATE_OFFLINE
         )
 
@@ -155,7 +155,7 @@ class HistoryCommands(CommandGroup):
         `registered_aors` holds the AoRs that are currently registered. A row describes the AoR's
         most recent loss of registration or wrong password.
         """
-        history, last_event_by_aor = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
+        history, last_event_by_aor = self.open_event_history(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
             for event in islice(
                 history.newest_events_in_category(thread), _MAX_EVENTS_SCANNED_FOR_PHONE_LIST
@@ -167,13 +167,13 @@ class HistoryCommands(CommandGroup):
         for aor, event in last_event_by_aor.items():
             if aor not in registered_aors:
                 yield {
-                    "phone": decode_for_json(aor),
+                    "phone": bytes_to_json_safe_str(aor),
                     "state": PHONE_STATE_OFFLINE
                     if event.kind in UNREGISTRATION_EVENT_KINDS
                     else PHONE_STATE_WRONG_PASSWORD,
                     "since": format_clock_time(event.last_occurrence_ms // 1_000),
-                    "from": decode_for_json(event.source),
-                    "agent": decode_for_json(event.phrase)
+                    "from": bytes_to_json_safe_str(event.source),
+                    "agent": bytes_to_json_safe_str(event.phrase)
                     if event.kind in UNREGISTRATION_EVENT_KINDS
                     else "",
                 }
@@ -182,7 +182,7 @@ class HistoryCommands(CommandGroup):
         """Return the AoRs and phone numbers that match an operator's search term; there may be none
         or several.
         """
-        history, text = self.open_history_or_empty(), search_term.strip()
+        history, text = self.open_event_history(), search_term.strip()
         digits = normalize_phone_number(text)
         if not digits or history.search(text.encode(), 1):
             return [text.encode()] if text else []
@@ -191,24 +191,26 @@ class HistoryCommands(CommandGroup):
         ]
         names += [
             item
-            for item in history.numbers_ending_with(digits[-MIN_DIGITS_FOR_SUFFIX_MATCH:].encode())
+            for item in history.phone_numbers_ending_with(
+                digits[-MIN_DIGITS_FOR_SUFFIX_MATCH:].encode()
+            )
             if matches_phone_number(item, digits)
         ]
-        return list({normalize_search_key(name): name for name in names}.values())
+        return list({normalize_search_term(name): name for name in names}.values())
 
     def _registrations_matching(self, digits: str) -> Iterator[tuple[bytes, bytes]]:
         for key, payload in self._scan_records(self._process_context.tables.location):
             if matches_phone_number(key, digits):
                 yield key, payload
 
-    def open_history_or_empty(self) -> History:
+    def open_event_history(self) -> CallAndRegistrationHistory:
         """Open the event history, or return an empty one if it is disabled or unreadable."""
         try:
             return self._open_history()
         except CommandError:
-            return History.create(None, 0)
+            return CallAndRegistrationHistory.create(None, 0)
 
-    def _open_history(self) -> History:
+    def _open_history(self) -> CallAndRegistrationHistory:
         """Open the event history file, or return an empty history if there is no file yet.
 
         Raise CommandError if the history is disabled or unreadable.
@@ -217,9 +219,9 @@ class HistoryCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "The history is disabled: [control] history_hours is 0")
         path = self._process_context.config.node.runtime_dir / EVENT_HISTORY_FILE
         if not path.exists():  # the server has just started for the first time
-            return History.create(None, 0)
+            return CallAndRegistrationHistory.create(None, 0)
         try:
-            return History.open_shared(str(path))
+            return CallAndRegistrationHistory.open_shared(str(path))
         except ShmError as error:
             raise CommandError(NOT_FOUND, f"The history cannot be read: {error}") from None
 
@@ -230,7 +232,7 @@ def _is_wrong_password(event: HistoryEvent) -> bool:
 
 
 def describe_history_event(
-    history: History,
+    history: CallAndRegistrationHistory,
     event: HistoryEvent,
     search_term: bytes,
     formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER,
@@ -249,7 +251,7 @@ def describe_history_event(
     return format_event_sentence(event, search_term, formatter) + offline_since
 
 
-def _describe_offline_since(history: History, call: HistoryEvent) -> str:
+def _describe_offline_since(history: CallAndRegistrationHistory, call: HistoryEvent) -> str:
     """Return the ending for the description of a call that failed because the callee was not
     registered.
 
@@ -292,5 +294,6 @@ def _event_fields(event: HistoryEvent) -> dict[str, Any]:
     }
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
     return {
-        n: decode_for_json(item) if isinstance(item, bytes) else item for n, item in fields.items()
+        n: bytes_to_json_safe_str(item) if isinstance(item, bytes) else item
+        for n, item in fields.items()
     }

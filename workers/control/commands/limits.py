@@ -14,8 +14,8 @@ from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     CommandGroup,
+    bytes_to_json_safe_str,
     command,
-    decode_for_json,
     runs_in_control_process,
 )
 from workers.runtime.bans import create_ban_manager
@@ -43,22 +43,29 @@ class LimitCommands(CommandGroup):
         pipes = rate_limit_admin.list_pipes(self._pipes, monotonic_ms())
         drop_rate = max((item.drop_rate for item in pipes), default=0) / 100
         if pipe:
-            dump = rate_limit_admin.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
+            dump = rate_limit_admin.dump_rate_limiter(
+                self._pipes, _encode_pipe_name(pipe), monotonic_ms()
+            )
             if dump is None:
                 raise CommandError(NOT_FOUND, "Pipe Not Found")
             return {"Pipe": _format_pipe(dump.snapshot), "drop_rate": drop_rate}
         selected = [
             item
             for item in pipes
-            if (not filter or fnmatch.fnmatchcase(decode_for_json(item.name), filter))
-            and (not filter_out or not fnmatch.fnmatchcase(decode_for_json(item.name), filter_out))
+            if (not filter or fnmatch.fnmatchcase(bytes_to_json_safe_str(item.name), filter))
+            and (
+                not filter_out
+                or not fnmatch.fnmatchcase(bytes_to_json_safe_str(item.name), filter_out)
+            )
         ]
         return {"Pipes": [_format_pipe(item) for item in selected], "drop_rate": drop_rate}
 
     @command
     def rl_dump_pipe(self, pipe: str) -> dict[str, Any]:
         """Show a pipe with its sliding window and the counters of the other nodes."""
-        dump = rate_limit_admin.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
+        dump = rate_limit_admin.dump_rate_limiter(
+            self._pipes, _encode_pipe_name(pipe), monotonic_ms()
+        )
         if dump is None:
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         result: dict[str, Any] = {}
@@ -77,7 +84,7 @@ class LimitCommands(CommandGroup):
         ]
         return {
             **result,
-            "Pipe": decode_for_json(dump.snapshot.name),
+            "Pipe": bytes_to_json_safe_str(dump.snapshot.name),
             "Algorithm": algorithms.ALGORITHM_NAMES[dump.snapshot.algorithm],
             "Counter": dump.snapshot.admitted_count,
             "Replication Nodes": nodes,
@@ -87,7 +94,7 @@ class LimitCommands(CommandGroup):
     @command
     def rl_reset_pipe(self, pipe: str) -> str:
         """Reset a pipe's counter to zero."""
-        if not rate_limit_admin.reset_pipe(self._pipes, _encode_pipe_name(pipe)):
+        if not rate_limit_admin.reset_rate_limiter(self._pipes, _encode_pipe_name(pipe)):
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         return "OK"
 
@@ -137,9 +144,9 @@ def _encode_pipe_name(pipe: str) -> bytes:
     return pipe.encode("utf-8", "surrogateescape")
 
 
-def _format_pipe(pipe: rate_limit_admin.RateLimitPipeSnapshot) -> dict[str, Any]:
+def _format_pipe(pipe: rate_limit_admin.RateLimiterSummary) -> dict[str, Any]:
     return {
-        "id": decode_for_json(pipe.name),
+        "id": bytes_to_json_safe_str(pipe.name),
         "algorithm": algorithms.ALGORITHM_NAMES[pipe.algorithm],
         "limit": pipe.limit,
         "counter": pipe.admitted_count,

@@ -28,8 +28,8 @@ from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     CommandGroup,
+    bytes_to_json_safe_str,
     command,
-    decode_for_json,
     runs_in_control_process,
 )
 from workers.runtime.child import ChildProcessContext
@@ -63,7 +63,7 @@ class LocationCommands(CommandGroup):
             if counter and position >= index + counter:
                 break
             if position >= index:
-                entry: dict[str, Any] = {"AOR": decode_for_json(key)}
+                entry: dict[str, Any] = {"AOR": bytes_to_json_safe_str(key)}
                 if not brief:
                     entry["Contacts"] = [_format_contact(key, binding, now) for binding in bindings]
                 phones.append(entry)
@@ -76,13 +76,13 @@ class LocationCommands(CommandGroup):
     def ul_show_contact(self, table_name: str, aor: str) -> dict[str, Any]:
         """Show the contacts registered for an AoR."""
         key = self._aor_key(table_name, aor)
-        payload, _ = self._table.read_with_commit_stamp(key)
+        payload, _ = self._table.read_with_cas_token(key)
         bindings = None if payload is None else live_bindings(payload)
         if bindings is None:
             raise CommandError(NOT_FOUND, "AOR not found")
         now = int(time.time())
         return {
-            "AOR": decode_for_json(key),
+            "AOR": bytes_to_json_safe_str(key),
             "Contacts": [_format_contact(key, binding, now) for binding in bindings],
         }
 
@@ -158,7 +158,7 @@ class LocationCommands(CommandGroup):
         domains = self._location_editor.registrar_rules.domains
         try:
             parsed = parse_uri(uri.encode())
-            keys = [domains.aor_key_for_uri(parsed), *domains.fallback_aors(parsed)]
+            keys = [domains.aor_key_for_uri(parsed), *domains.alternative_aor_keys(parsed)]
         except BadMessage as error:
             raise CommandError(INVALID_PARAMS, f"Invalid params: aor: {error.reason}") from None
         return next((key for key in keys if self._table.read(key) is not None), keys[0])
@@ -193,7 +193,7 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     """Format a contact as `ul_show_contact` does in OpenSIPS."""
     remaining_s = binding.expires_at - now
     fields: dict[str, Any] = {
-        "Contact": decode_for_json(binding.contact),
+        "Contact": bytes_to_json_safe_str(binding.contact),
         "ContactID": str(contact_id(key, binding.contact)),
         "Expires": "permanent"
         if binding.expires_at == 0
@@ -201,23 +201,25 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
         if remaining_s > 0
         else "expired",
         "Q": "" if binding.q < 0 else f"{binding.q / 1_000:g}",
-        "Callid": decode_for_json(binding.call_id),
+        "Callid": bytes_to_json_safe_str(binding.call_id),
         "Cseq": binding.cseq,
-        "User-agent": decode_for_json(binding.user_agent),
+        "User-agent": bytes_to_json_safe_str(binding.user_agent),
     }
     if binding.received:
-        fields["Received"] = f"sip:{decode_for_json(binding.received)}"
+        fields["Received"] = f"sip:{bytes_to_json_safe_str(binding.received)}"
     if binding.path:
-        fields["Path"] = decode_for_json(binding.path)
+        fields["Path"] = bytes_to_json_safe_str(binding.path)
     fields["State"] = "CS_NEW"
     fields["Flags"] = binding.flags >> FIRST_USER_DEFINED_FLAG_BIT
     fields["Cflags"] = _NAT_CFLAG_NAME if binding.flags & FLAG_BEHIND_NAT else ""
-    fields["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
+    fields["Socket"] = (
+        bytes_to_json_safe_str(to_opensips_socket(binding.socket)) if binding.socket else ""
+    )
     fields["Methods"] = binding.allowed_methods_mask
-    if REGISTERED_SINCE_FIELD in binding.extension_fields:
-        fields["Since"] = time.ctime(int(binding.extension_fields[REGISTERED_SINCE_FIELD]))
+    if REGISTERED_SINCE_FIELD in binding.optional_fields:
+        fields["Since"] = time.ctime(int(binding.optional_fields[REGISTERED_SINCE_FIELD]))
     if binding.instance:
-        fields["SIP_instance"] = decode_for_json(binding.instance)
+        fields["SIP_instance"] = bytes_to_json_safe_str(binding.instance)
     return fields
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from proxy.dialog.bridge import ParkingState, read_parking_state
 from proxy.dialog.decoded import DialogRecord
-from workers.control.commands.command import command, decode_for_json
+from workers.control.commands.command import bytes_to_json_safe_str, command
 from workers.control.commands.dialog_base import DialogCommandBase
 
 
@@ -27,9 +27,9 @@ class ParkingCommands(DialogCommandBase):
 def _format_parked_call(call: DialogRecord, parking_state: ParkingState) -> dict[str, Any]:
     """Format a parked call for the output of `parked_list`."""
     return {
-        "place": decode_for_json(parking_state.slot),
-        "caller": decode_for_json(call.from_uri),
-        "parked_by": decode_for_json(call.transferred_by),
+        "place": bytes_to_json_safe_str(parking_state.slot),
+        "caller": bytes_to_json_safe_str(call.from_uri),
+        "parked_by": bytes_to_json_safe_str(call.transferred_by),
         "since": call.answered_ms // 1000,
         "until": parking_state.expires_at,
         "ID": call.did,

@@ -6,9 +6,9 @@ from typing import Any
 
 from proxy.script_tables.record import NEVER_EXPIRES, TableValue
 from proxy.script_tables.table import (
+    KeyValueTableContext,
     ScriptTable,
-    ScriptTableContext,
-    decode_or_empty_record,
+    decode_record_or_default,
     validate_value,
 )
 from proxy.versions.hlc import HybridClock
@@ -17,8 +17,8 @@ from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     CommandGroup,
+    bytes_to_json_safe_str,
     command,
-    decode_for_json,
     runs_in_control_process,
 )
 from workers.runtime.child import ChildProcessContext
@@ -43,7 +43,7 @@ class ScriptTableCommands(CommandGroup):
                 "Tables": [
                     {
                         "name": name,
-                        "records": tables[name].statistics_total,
+                        "records": tables[name].total_item_count,
                         "capacity": table_settings.capacity,
                     }
                     for name, table_settings in self._process_context.config.tables.items()
@@ -52,14 +52,14 @@ class ScriptTableCommands(CommandGroup):
         listing: list[dict[str, Any]] = []
         records, now_ms = self._open_table(table).records, wall_ms()
         for name, body in self._scan_records(records):
-            record, record_key = decode_or_empty_record(body), name.partition(b"\0")[2]
+            record, record_key = decode_record_or_default(body), name.partition(b"\0")[2]
             value = record.value(now_ms) if record_key.startswith(_to_bytes(key)) else None
             if value is not None and len(listing) < MAX_LISTED_RECORDS:
                 listing.append(
                     {
-                        "key": decode_for_json(record_key),
+                        "key": bytes_to_json_safe_str(record_key),
                         **_format_value(
-                            value, record.unexpired_node_values(now_ms)[-1].expires_at_ms
+                            value, record.unexpired_contributions(now_ms)[-1].expires_at_ms
                         ),
                     }
                 )
@@ -107,7 +107,7 @@ class ScriptTableCommands(CommandGroup):
         if settings is None:
             raise CommandError(NOT_FOUND, "Table not found", f"There is no [tables.{name}].")
         counters = process_context.tables.process_table.counters(process_context.process_table_row)
-        table_context = ScriptTableContext(
+        table_context = KeyValueTableContext(
             process_context.config.node.id, self._clock, wall_ms, counters
         )
         return ScriptTable(
@@ -121,7 +121,10 @@ def _format_value(value: TableValue, expires_at_ms: int) -> dict[str, Any]:
         if expires_at_ms == NEVER_EXPIRES
         else {"seconds": max(0, (expires_at_ms - wall_ms()) // 1_000)}
     )
-    return {"value": decode_for_json(value) if isinstance(value, bytes) else value, **lifetime}
+    return {
+        "value": bytes_to_json_safe_str(value) if isinstance(value, bytes) else value,
+        **lifetime,
+    }
 
 
 def _to_bytes(value: str) -> bytes:

@@ -17,7 +17,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.errors import SipherdError
-from workers.convert.compare.isolated_network import SocketNetwork, run_isolated, running_server
+from workers.convert.compare.isolated_network import (
+    SimulatedPeerSockets,
+    run_isolated,
+    running_server,
+)
 from workers.convert.compare.message_diff import describe_message, find_differences
 from workers.convert.compare.scenarios import (
     SIP_PORT,
@@ -64,7 +68,7 @@ _PARSE_ERROR_REGEX_BY_SERVER: Final = {
 }
 
 
-class ServerComparisonPlan(NamedTuple):
+class ComparisonTestSetup(NamedTuple):
     """Test set-up for comparing the original server with sipherd.
 
     It holds the address at which each server listens in turn, the SIP domain, the addresses of the
@@ -96,7 +100,7 @@ def compare_servers(script: Path, defines: dict[str, str], program: str) -> bool
         ThreadPoolExecutor() as pool,
     ):
         directory = Path(name)
-        lines = prepare_original_script(directory, preprocessor, conversion, plan, program)
+        lines = adapt_original_script_for_test(directory, preprocessor, conversion, plan, program)
         jobs = (
             (_run_on_original_server, lines, program),
             (_run_on_sipherd, conversion.output_text_by_file_name),
@@ -132,7 +136,7 @@ def find_peer_addresses(text: str) -> list[tuple[str, int]]:
 
 def build_comparison_plan(
     conversion: ConversionResult, script: Preprocessor
-) -> ServerComparisonPlan:
+) -> ComparisonTestSetup:
     """Return the test set-up for `--compare`, with scenarios for the script's conditions, and peers
     at the addresses that the script and its referenced files mention.
     """
@@ -151,7 +155,7 @@ def build_comparison_plan(
     sources, lines = (each.source_ip for each in derived), (line.text for line in script.lines)
     peers = find_peer_addresses(" ".join([*sources, side_files, *lines]))
     scenarios = standard_scenarios(domain, derived, TIMER_B_WAIT_S)
-    return ServerComparisonPlan((host, int(port or SIP_PORT)), domain, peers, scenarios)
+    return ComparisonTestSetup((host, int(port or SIP_PORT)), domain, peers, scenarios)
 
 
 def _is_unicast_address(host: str) -> bool:
@@ -162,18 +166,20 @@ def _is_unicast_address(host: str) -> bool:
     return not (address.is_multicast or address.is_unspecified or address.is_reserved)
 
 
-def prepare_original_script(
+def adapt_original_script_for_test(
     directory: Path,
     preprocessor: Preprocessor,
     conversion: ConversionResult,
-    plan: ServerComparisonPlan,
-    program: str,
+    plan: ComparisonTestSetup,
+    server_binary: str,
 ) -> list[SourceLine]:
     """Return the original script, changed to use the test's listeners, db_text tables and copies of
     referenced files.
     """
     tables = directory / "tables"
-    empty_tables = _installation_prefix(program) / f"share/{program}/dbtext/{program}"
+    empty_tables = (
+        _installation_prefix(server_binary) / f"share/{server_binary}/dbtext/{server_binary}"
+    )
     if empty_tables.is_dir():
         shutil.copytree(empty_tables, tables)
         columns = re.findall(r"(\w+)\(", (tables / "subscriber").read_text())
@@ -200,12 +206,12 @@ def prepare_original_script(
         if k not in preprocessor.names_defined_by_substdef
     ]
     address = f"{plan.server_address[0]}:{plan.server_address[1]}"
-    if program == "kamailio":
+    if server_binary == "kamailio":
         out += [f"listen=udp:{address}", f"listen=tcp:{address}", "children=1", "log_stderror=yes"]
     else:
         out += [f"socket=udp:{address}", "udp_workers=1", f'mpath="{find_opensips_modules()}"']
     lines = []
-    for line in [*(SourceLine(program, 0, text) for text in out), *preprocessor.lines]:
+    for line in [*(SourceLine(server_binary, 0, text) for text in out), *preprocessor.lines]:
         text = _DATABASE_URL_PATTERN.sub(f"text://{tables}", line.text)
         text = re.sub(r"db_(?:mysql|postgres|sqlite|unixodbc)(?=\.so)", "db_text", text)
         for name, copy in copies.items():
@@ -230,7 +236,9 @@ def find_opensips_modules() -> Path:
     return paths[0]
 
 
-def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> None:
+def write_script_without_missing_modules(
+    lines: list[SourceLine], server_binary: str, file: Path
+) -> None:
     """Write a copy of the original script that omits the modules which are not installed.
 
     Raise `SipherdError` if OpenSIPS or Kamailio still rejects the script.
@@ -239,7 +247,7 @@ def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> 
     missing: list[str] = []
     for _ in range(_MAX_MISSING_MODULE_RETRIES):
         file.write_text(text)
-        ran = subprocess.run([program, "-c", "-f", file], capture_output=True, check=False)
+        ran = subprocess.run([server_binary, "-c", "-f", file], capture_output=True, check=False)
         stderr = ran.stderr.decode("utf-8", "replace")
         match = re.search(r"(?:not find module <|failed to load module )(?:\S*/)?(\w+)", stderr)
         if not match:
@@ -247,23 +255,25 @@ def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> 
         missing.append(match[1])
         pattern = rf"^[ \t]*(?:loadmodule[^\n]*\b{match[1]}\b|modparam\(\s*\"{match[1]}\")[^\n]*"
         text = re.sub(pattern, "", text, flags=re.MULTILINE)
-    if wrong := re.search(_PARSE_ERROR_REGEX_BY_SERVER[program], stderr):
+    if wrong := re.search(_PARSE_ERROR_REGEX_BY_SERVER[server_binary], stderr):
         location = lines[int(wrong["line"]) - 1].location
         missing_note = f"; missing modules: {', '.join(missing)}" if missing else ""
-        raise SipherdError(f"{program} rejects {location}: {wrong['reason']}{missing_note}")
+        raise SipherdError(f"{server_binary} rejects {location}: {wrong['reason']}{missing_note}")
 
 
 def _run_on_original_server(
-    lines: list[SourceLine], program: str, directory: Path, plan: ServerComparisonPlan
+    lines: list[SourceLine], program: str, directory: Path, plan: ComparisonTestSetup
 ) -> list[list[ScenarioStep]]:
     file = directory / f"{program}.cfg"
-    write_loadable_script(lines, program, file)  # resolves host names, so it must be isolated too
+    write_script_without_missing_modules(
+        lines, program, file
+    )  # resolves host names, so it must be isolated too
     words = SERVER_COMMAND_ARGUMENTS[program].format(file=file, folder=directory).split()
     return _run_scenarios_on_server([program, *words], directory / f"{program}.log", plan)
 
 
 def _run_on_sipherd(
-    files: dict[str, str], directory: Path, plan: ServerComparisonPlan
+    files: dict[str, str], directory: Path, plan: ComparisonTestSetup
 ) -> list[list[ScenarioStep]]:
     """Play the comparison scenarios against sipherd with the converted policy. The configuration is
     changed to use the listen address of `plan`, the test users and no media relay.
@@ -291,12 +301,12 @@ def _run_on_sipherd(
 
 
 def _run_scenarios_on_server(
-    command: list[str], log: Path, plan: ServerComparisonPlan
+    command: list[str], log: Path, plan: ComparisonTestSetup
 ) -> list[list[ScenarioStep]]:
     """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
     # The probes have their own source, because flood protection may ban it.
     probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "probe")
-    with closing(SocketNetwork(plan.server_address, plan.peers)) as network:
+    with closing(SimulatedPeerSockets(plan.server_address, plan.peers)) as network:
         prober, player = (
             ScenarioPlayer(network, plan.domain, item) for item in ("probe", "scenario")
         )

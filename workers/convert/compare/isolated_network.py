@@ -34,7 +34,7 @@ RECEIVE_BUFFER_BYTES: Final = 65_535
 ResultT = TypeVar("ResultT")
 
 
-class SocketNetwork:
+class SimulatedPeerSockets:
     """UDP and TCP sockets for the simulated phones and the other addresses in the script."""
 
     idle_timeout_s = 0.25  # silence after which no more messages are expected

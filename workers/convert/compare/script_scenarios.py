@@ -17,8 +17,8 @@ from workers.convert.language.switches import switch_to_if_chain
 from workers.convert.runtime.values import parse_network, python_regex
 from workers.convert.script.grammar import (
     BinaryOperation,
-    Call,
     Expression,
+    FunctionCall,
     IfStatement,
     JumpStatement,
     Literal,
@@ -70,7 +70,7 @@ def derive_scenarios(script: ParsedScript, domain: str, gateway_ip: str) -> list
     return list({scenario.name: scenario for scenario in scenarios}.values())
 
 
-def example_matching(posix_pattern: str) -> str:
+def generate_string_matching_regex(posix_pattern: str) -> str:
     """Return a text that matches a regular expression; "" if the pattern is too complex."""
     text = pattern = python_regex(posix_pattern)
     for _ in range(text.count("(")):
@@ -130,7 +130,11 @@ class _ConditionWalker:
                         # After a `return`, the calling route continues without these values.
                         values = dict(values) if jump.kind == "return" else values
                         values |= self._values_for(statement.test, not result)[0]
-            elif isinstance(call, Call) and call.name in _ROUTE_TYPE_BY_FUNCTION and call.arguments:
+            elif (
+                isinstance(call, FunctionCall)
+                and call.name in _ROUTE_TYPE_BY_FUNCTION
+                and call.arguments
+            ):
                 route = _ROUTE_TYPE_BY_FUNCTION[call.name], expression_text(call.arguments[0], {})
                 inner = values | {_STATUS: "503"} if call.name == "t_on_failure" else values
                 yield from self.walk_route(*route, inner, depth + 1)
@@ -154,17 +158,17 @@ class _ConditionWalker:
             return [{}]
         if methods := methods_tested_by_condition(test, self._defines):
             return [{"$rm": each} for each in sorted(methods, key=lambda m: (m != "INVITE", m))]
-        if isinstance(test, Call) and test.name == "has_totag":
+        if isinstance(test, FunctionCall) and test.name == "has_totag":
             return [{_IN_DIALOG: ""}]
         name, value = self._value_that_satisfies(test)
         return [{name: value} if _SETTABLE_VALUE_PATTERN.fullmatch(f"{name}={value}") else {}]
 
     def _value_that_satisfies(self, test: Expression) -> tuple[str, str]:
         """Return a variable and its value that make a simple test true; ("", "") if unknown."""
-        if isinstance(test, Call):
+        if isinstance(test, FunctionCall):
             argument = expression_text(test.arguments[0], self._defines) if test.arguments else ""
             if test.name == "t_check_status":
-                return _STATUS, example_matching(argument).ljust(3, "0")
+                return _STATUS, generate_string_matching_regex(argument).ljust(3, "0")
             if test.name == "ds_is_from_list":
                 return "$si", self._gateway_ip
             return (f"$hdr({argument})", "1") if test.name == "is_present_hf" else ("", "")
@@ -172,7 +176,7 @@ class _ConditionWalker:
             return "", ""
         name, value = (expression_text(each, self._defines) for each in (test.left, test.right))
         name = _VARIABLE_ALIASES.get(name, name)
-        value = example_matching(value) if test.operator == "=~" else value
+        value = generate_string_matching_regex(value) if test.operator == "=~" else value
         if name == "$si":
             network = parse_network(value)
             return name, str(network[network.num_addresses > 1]) if network else ""

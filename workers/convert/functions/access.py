@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from workers.convert.functions.messages import set_script_wide_flag
+from workers.convert.functions.messages import record_script_property
 from workers.convert.functions.passwords import password_argument, realm_argument
 from workers.convert.functions.shared_tables import declare_shared_table
 from workers.convert.language.arguments import (
@@ -17,16 +17,19 @@ from workers.convert.language.arguments import (
 )
 from workers.convert.language.assignments import (
     emit_conditional_assignments,
-    emit_lookup_with_outputs,
+    emit_lookup_and_assign_results,
 )
-from workers.convert.language.flow_state import RequestFact
-from workers.convert.language.lost_actions import find_unconverted_actions, is_called_conditionally
+from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.outcomes import ScriptReaction, script_reaction_to_result
+from workers.convert.language.outcomes import ScriptPathOutcome, analyze_path_after_function_result
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
     ROUTING_PHASE_REQUEST,
     TranslationScope,
+)
+from workers.convert.language.unconverted_actions import (
+    find_unconverted_actions,
+    is_called_conditionally,
 )
 from workers.convert.language.variables import translate_variable
 from workers.convert.output.code import (
@@ -46,7 +49,7 @@ from workers.convert.output.code import (
     quote_python_string,
 )
 from workers.convert.output.layout import IfNode, SimpleStatementNode
-from workers.convert.script.grammar import Call, IfStatement, format_expression
+from workers.convert.script.grammar import FunctionCall, IfStatement, format_expression
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 
@@ -61,7 +64,7 @@ _AUTHENTICATES_REGISTER_FLAG: Final = "the script authenticates some REGISTER re
 _HINT_FOR_SOURCE_CHECK_IN_REPLY_ROUTE: Final = "test reply.source for the source of a response"
 
 
-def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_authorize(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `auth_check()`, `www_authorize()` and similar into a call of `authorize()`.
 
     Unlike the original functions, `authorize()` sends the challenge or rejection itself.
@@ -85,29 +88,29 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
     if flags in ("1", "3"):
         uses_domain = scope.is_modparam_enabled(f"{'auth' if is_pv else 'auth_db'}.use_domain")
         options = f"flags={1 if is_pv else flags}{', use_domain=True' * uses_domain}"
-        scope.emit_line(f"user = check_identity(request, user, {options})")
+        scope.emit_line(f"user = check_from_matches_user(request, user, {options})")
     if "ACK" in scope.flow_state.possible_sip_methods:
         accept = SimpleStatementNode("user = True", "an ACK cannot be challenged")
         is_ack = build_method_test(scope, {"ACK"})
         scope.emitted_nodes[start:] = [IfNode(is_ack, [accept], scope.emitted_nodes[start:])]
     scope.return_code = AUTH_FAILURE_RETURN_CODE
-    scope.add_request_facts(
+    scope.update_data_flow_facts(
         _AUTHORIZED_BY + _challenge_kind(call),
         removed=[
             *scope.flow_state.facts_with_prefix(_AUTHORIZED_BY),
-            RequestFact.NOT_AUTHENTICATED,
+            DataFlowFact.NOT_AUTHENTICATED,
         ],
     )
     if "REGISTER" in scope.flow_state.possible_sip_methods:
-        set_script_wide_flag(scope, _AUTHENTICATES_REGISTER_FLAG)
+        record_script_property(scope, _AUTHENTICATES_REGISTER_FLAG)
     return IS_AUTHENTICATED_EXPRESSION
 
 
-def report_unauthenticated_save(scope: TranslationScope) -> None:
+def report_registration_without_authentication(scope: TranslationScope) -> None:
     """Report a `save()` that a REGISTER can reach without the script's authentication."""
     state = scope.flow_state
     unchecked = state.restricted_to_request_types(
-        state.request_types_with_fact(RequestFact.NOT_AUTHENTICATED)
+        state.request_types_with_fact(DataFlowFact.NOT_AUTHENTICATED)
     )
     if "REGISTER" in unchecked.possible_sip_methods and scope.is_variable_assigned(
         _AUTHENTICATES_REGISTER_FLAG
@@ -119,19 +122,19 @@ def report_unauthenticated_save(scope: TranslationScope) -> None:
         scope.add_report_note(text, SEVERITY_SECURITY)
 
 
-def report_ignored_message_edits(scope: TranslationScope, call: Call) -> None:
+def report_ignored_message_edits(scope: TranslationScope, call: FunctionCall) -> None:
     """Add a note to the conversion report if the script may have called `append_to_reply()` or
     `msg_apply_changes()` before `call`. The code generated for `call` ignores the effects of both.
     """
-    if scope.may_have_request_fact(RequestFact.REPLY_HEADERS_ADDED):
+    if scope.may_data_flow_fact_hold(DataFlowFact.REPLY_HEADERS_ADDED):
         text = f"{call.name}() responds without the headers from append_to_reply()"
         scope.add_report_note(text)
-    if scope.may_have_request_fact(RequestFact.MSG_APPLY_CHANGES_CALLED):
+    if scope.may_data_flow_fact_hold(DataFlowFact.MSG_APPLY_CHANGES_CALLED):
         text = f"{call.name}() reads the received request, even after msg_apply_changes()"
         scope.add_report_note(text)
 
 
-def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
+def _challenge_arguments(scope: TranslationScope, call: FunctionCall) -> list[str]:
     """Return the Python source of the arguments for a digest challenge. The first is the realm.
     `www=True` (401) or `www=False` (407) follows if the script's choice may differ from the
     default, which is 401 only for REGISTER.
@@ -146,13 +149,13 @@ def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
 
 def report_ignored_auth_failure(scope: TranslationScope) -> None:
     """Report a script that continues after a failed authentication without sending a challenge."""
-    if scope.may_have_request_fact(RequestFact.AUTH_REJECTION_ALREADY_SENT):
+    if scope.may_data_flow_fact_hold(DataFlowFact.AUTH_REJECTION_ALREADY_SENT):
         text = "the original continues after a failed authentication; authorize() has rejected it"
         scope.add_report_note(text, SEVERITY_SECURITY)
-        scope.add_request_facts(removed=[RequestFact.AUTH_REJECTION_ALREADY_SENT])
+        scope.update_data_flow_facts(removed=[DataFlowFact.AUTH_REJECTION_ALREADY_SENT])
 
 
-def _challenge_kind(call: Call) -> str:
+def _challenge_kind(call: FunctionCall) -> str:
     """Return "www" (401), "proxy" (407), or "auth" if the method decides the status code."""
     return next((kind for kind in ("www", "proxy") if kind in call.name), "auth")
 
@@ -161,10 +164,10 @@ def _challenge_status(kind: str, method: str) -> int:
     return 401 if kind == "www" or (kind == "auth" and method == "REGISTER") else 407
 
 
-def _report_different_challenge(scope: TranslationScope, call: Call) -> None:
+def _report_different_challenge(scope: TranslationScope, call: FunctionCall) -> None:
     """Report a challenge whose status code is not the one that `authorize()` has sent."""
     state = scope.flow_state
-    rejected = state.request_types_with_fact(RequestFact.AUTH_REJECTION_ALREADY_SENT)
+    rejected = state.request_types_with_fact(DataFlowFact.AUTH_REJECTION_ALREADY_SENT)
     for fact in state.facts_with_prefix(_AUTHORIZED_BY):
         affected = state.restricted_to_request_types(rejected & state.request_types_with_fact(fact))
         for method in sorted(affected.possible_sip_methods):
@@ -176,33 +179,33 @@ def _report_different_challenge(scope: TranslationScope, call: Call) -> None:
                 return
 
 
-def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_challenge(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     report_ignored_message_edits(scope, call)
     _report_different_challenge(scope, call)
     if argument_text(scope, call, 1) in ("", "0"):  # phones that lack qop could authenticate
         scope.constants["[auth] allow_rfc2069"] = "true"
-    if scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED):
+    if scope.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED):
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
-    scope.add_request_facts(
-        removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED, RequestFact.AUTH_REJECTION_ALREADY_SENT]
+    scope.update_data_flow_facts(
+        removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED, DataFlowFact.AUTH_REJECTION_ALREADY_SENT]
     )
     return scope.skip_statement("authorize() has sent the challenge")
 
 
-def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_consume_credentials(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `consume_credentials()`. Only a REGISTER needs code, because `authorize()` already
     removes the credentials from other requests.
     """
     if (
-        scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
+        scope.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED)
         and "REGISTER" in scope.flow_state.possible_sip_methods
     ):
         test = build_method_test(scope, {"REGISTER"})
-        scope.emit_guarded(test, "consume_credentials(request)")
+        scope.emit_conditional_line(test, "consume_credentials(request)")
     return scope.skip_statement(CONVERSION_BY_FUNCTION_NAME[call.name].sipherd_equivalent)
 
 
-def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_has_credentials(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     realm = translate_argument_to_str(scope, call).as_parenthesized_operand(
         COMPARISON_PRECEDENCE + 1
     )
@@ -211,7 +214,7 @@ def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpre
     )
 
 
-def _convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_check_identity(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `db_check_to()`: the authenticated user must be the one in To or From."""
     user = as_str(translate_variable(scope, "$tU" if call.name.endswith("to") else "$fU"))
     verified = 'request.values.get("user")'
@@ -222,7 +225,7 @@ def _convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpres
     return PythonExpression(text, BOOL_TYPE, AND_PRECEDENCE)
 
 
-def _convert_local_domain_check(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_local_domain_check(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `is_myself("$rd")`, and the domain module's `is_from_local()` and similar."""
     text = {"is_uri_host_local": "$rd", "is_from_local": "$fd"}.get(call.name)
     if text:
@@ -234,7 +237,9 @@ def _convert_local_domain_check(scope: TranslationScope, call: Call) -> PythonEx
         )
     text = argument_text(scope, call)
     # Unlike `uri == myself`, which also ends up here, OpenSIPS' function takes only a host.
-    if not scope.is_kamailio and any(each.node is call for each in scope.script.calls("is_myself")):
+    if not scope.is_kamailio and any(
+        each.node is call for each in scope.script.find_function_calls("is_myself")
+    ):
         if text in ("$ru", "$fu", "$tu", "$du", "$ou"):
             scope.add_report_note("as in OpenSIPS, this is false for a URI", SEVERITY_MINOR)
         host = translate_argument_to_str(scope, call).text
@@ -259,7 +264,7 @@ def _convert_local_domain_check(scope: TranslationScope, call: Call) -> PythonEx
     )
 
 
-def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_check_address(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `check_source_address()`, `allow_source_address()` and similar."""
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return reject_script_function_call(
@@ -284,7 +289,7 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     code = f"request.check_source_address({argument_code})"
     if call.name == "allow_trusted":
         code = "await request.check_trusted()"
-        if script_reaction_to_result(scope, call, True) is ScriptReaction.REJECTS:
+        if analyze_path_after_function_result(scope, call, True) is ScriptPathOutcome.REJECTS:
             note = "if this is a deny list, every source passes while the query of `trusted` fails"
             scope.add_report_note(note, SEVERITY_SECURITY)
     for at, wildcard, column in (2, "0", "port"), (3, "any", "transport"):
@@ -306,14 +311,14 @@ def _emit_address_table_tag_lookup(
     variable `target`. For a Kamailio script, the variable is left unchanged if the tag is empty.
     Return an expression that is true if a row was found.
     """
-    row = emit_lookup_with_outputs(scope, lookup_code, {})
+    row = emit_lookup_and_assign_results(scope, lookup_code, {})
     tag = PythonExpression(f"{row.text}.context_info", STR_TYPE)
     test = logical_and(row, tag) if scope.is_kamailio else row
     emit_conditional_assignments(scope, test, {target: tag})
     return row
 
 
-def _convert_get_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_get_source_group(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `get_source_group()` or Kamailio's equivalent, which look up the group of the
     source IP address in the `address` table.
     """
@@ -334,7 +339,7 @@ def _convert_get_source_group(scope: TranslationScope, call: Call) -> PythonExpr
     return is_listed
 
 
-def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_flood_check(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `pike_check_req()`. A check that does what sipherd's flood guard does becomes the
     `[flood]` settings, which cost far less CPU time under a flood.
     """
@@ -375,7 +380,7 @@ def _flood_ban_seconds(scope: TranslationScope) -> int:
     nothing but ban the source with `$sht(table=>$si) = 1`; otherwise return 0.
     """
     statement = scope.statement
-    if len(scope.script.calls("pike_check_req")) > 1 or not (
+    if len(scope.script.find_function_calls("pike_check_req")) > 1 or not (
         isinstance(statement, IfStatement)
         and format_expression(statement.test) == "!pike_check_req()"
         and any(getattr(each, "kind", "") in ("exit", "drop") for each in statement.then_body)
@@ -390,7 +395,7 @@ def _flood_ban_seconds(scope: TranslationScope) -> int:
     return int(expiry[1]) if expiry and int(expiry[1]) <= _MAX_BAN_SECONDS else 0
 
 
-def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_rate_limit(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `rl_check(name, limit, algorithm)` and `pl_check(name, algorithm, limit)`."""
     limit_at, algorithm_at = (2, 1) if call.name == "pl_check" else (1, 2)
     if len(call.arguments) <= limit_at or (call.name == "rl_check" and scope.is_kamailio):
@@ -410,7 +415,7 @@ def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression
     return PythonExpression(f"request.rate_limit({', '.join(arguments)})", BOOL_TYPE)
 
 
-def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_update_stat(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `update_stat("name", "+1")` into `request.count()`. Emit nothing for other
     forms.
     """

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from workers.convert.functions.external_lookups import build_python_await_for_sql
+from workers.convert.functions.external_lookups import generate_sql_call_code
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
     argument_text,
@@ -14,14 +14,14 @@ from workers.convert.language.arguments import (
     translate_argument,
     translate_argument_to_str,
 )
-from workers.convert.language.assignments import emit_lookup_with_outputs
-from workers.convert.language.flow_state import RequestFact
+from workers.convert.language.assignments import emit_lookup_and_assign_results
+from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.scope import (
     ROUTING_PHASE_FAILURE,
     ROUTING_PHASE_REPLY,
     TranslationScope,
 )
-from workers.convert.language.transformations import build_substitution
+from workers.convert.language.transformations import translate_sed_substitution
 from workers.convert.language.variable_reads import MSG_APPLY_CHANGES_USED_MARKER
 from workers.convert.language.variables import translate_format_string, translate_variable
 from workers.convert.output.code import (
@@ -45,8 +45,8 @@ from workers.convert.output.code import (
     int_literal_value,
     str_literal_value,
 )
-from workers.convert.runtime.values import number_of
-from workers.convert.script.grammar import Call, format_expression
+from workers.convert.runtime.values import to_int_or_zero
+from workers.convert.script.grammar import FunctionCall, format_expression
 from workers.convert.script.variable_syntax import ParsedVariable
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR
@@ -80,9 +80,9 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
 def _emit_new_target_mark(scope: TranslationScope) -> None:
     """In a failure route, Kamailio relays again after any assignment, even of the same value."""
     is_checked = scope.is_variable_assigned(SCRIPT_CHECKS_FOR_NEW_TARGET)
-    may_be_first = scope.may_have_request_fact(NO_NEW_TARGET_SINCE_RELAY_FACT)
+    may_be_first = scope.may_data_flow_fact_hold(NO_NEW_TARGET_SINCE_RELAY_FACT)
     if scope.routing_phase == ROUTING_PHASE_FAILURE and is_checked and may_be_first:
-        scope.emit_line("allow_same_target(request)")
+        scope.emit_line("allow_retry_of_failed_target(request)")
 
 
 def _emit_uri_change(scope: TranslationScope, text: str) -> PythonExpression:
@@ -90,8 +90,8 @@ def _emit_uri_change(scope: TranslationScope, text: str) -> PythonExpression:
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
-    scope.add_request_facts(
-        RequestFact.URI_OR_NEXT_HOP_CHANGED, removed=[NO_NEW_TARGET_SINCE_RELAY_FACT]
+    scope.update_data_flow_facts(
+        DataFlowFact.URI_OR_NEXT_HOP_CHANGED, removed=[NO_NEW_TARGET_SINCE_RELAY_FACT]
     )
     return TRUE_LITERAL
 
@@ -102,7 +102,9 @@ def _build_uri_assignment(uri: str) -> str:
     may_have_two = (
         "transport=" in uri.lower() and str_literal_value(PythonExpression(uri, STR_TYPE)) is None
     )
-    return f"request.uri = {f'with_last_transport(str({uri}))' if may_have_two else uri}"
+    return (
+        f"request.uri = {f'drop_duplicate_transport_params(str({uri}))' if may_have_two else uri}"
+    )
 
 
 def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
@@ -128,7 +130,7 @@ def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str
     _emit_uri_change(scope, f"change_host(request, {host.text}{port and f', {port}'})")
 
 
-def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_change_user(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `strip(2)`, `strip_tail(2)`, `prefix("+")` and `rewriteuser("100")`."""
     value = translate_argument(scope, call.arguments[0])
     if call.name == "strip":
@@ -150,7 +152,7 @@ def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpressio
     return _emit_uri_change(scope, f"change_user(request, {user})")
 
 
-def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_change_host(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `rewritehostport("10.0.0.1:5060")`, `sethost()` and `setport()`."""
     _emit_new_target_mark(scope)
     if "host" not in call.name:
@@ -161,26 +163,26 @@ def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpressio
     return TRUE_LITERAL
 
 
-def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_set_uri(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `seturi("sip:...")` and `revert_uri()`."""
     is_revert = call.name == "revert_uri"
     if is_revert and scope.is_variable_assigned(MSG_APPLY_CHANGES_USED_MARKER):
         reason = "revert_uri() restores the received URI, even after msg_apply_changes()"
         scope.add_report_note(reason)
-    may_change_nothing = is_revert and scope.may_have_request_fact(NO_NEW_TARGET_SINCE_RELAY_FACT)
+    may_change_nothing = is_revert and scope.may_data_flow_fact_hold(NO_NEW_TARGET_SINCE_RELAY_FACT)
     uri = "request.original_uri" if is_revert else translate_argument_to_str(scope, call).text
     if not is_revert:
         _emit_new_target_mark(scope)
     _emit_uri_change(scope, f"request.uri = {uri}")
-    scope.add_request_facts(*[NO_NEW_TARGET_SINCE_RELAY_FACT] * may_change_nothing)
+    scope.update_data_flow_facts(*[NO_NEW_TARGET_SINCE_RELAY_FACT] * may_change_nothing)
     return TRUE_LITERAL
 
 
-def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_substitute_uri(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `subst_uri("/old/new/")` and `subst_user()`, if the script ignores the result."""
     is_user = call.name == "subst_user"
     old = PythonExpression(_RURI_USER_EXPRESSION if is_user else "str(request.uri)", STR_TYPE)
-    new = build_substitution(scope, old, argument_text(scope, call))
+    new = translate_sed_substitution(scope, old, argument_text(scope, call))
     if new is None:
         return reject_script_function_call(scope, call, "use re.sub() on request.uri")
     if call is not scope.current_call_if_result_unused:
@@ -192,7 +194,7 @@ def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpres
     return _emit_uri_change(scope, change)
 
 
-def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_alias_lookup(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `alias_db_lookup("dbaliases")`; by default, Kamailio ignores the domain.
 
     `request.alias_lookup()` would take a timeout for "no alias", and the call might go to the PSTN.
@@ -203,15 +205,15 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
     return _build_uri_query(scope, call, "username, domain", keys[: 1 + uses_domain])
 
 
-def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_speed_dial(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `sd_lookup("speed_dial")`, which looks up the caller's short numbers."""
     keys = [("username", "$fU"), ("sd_username", "$rU"), ("domain", "$fd"), ("sd_domain", "$rd")]
-    key_count = 2 + number_of(scope.modparam("speeddial.use_domain"))
+    key_count = 2 + to_int_or_zero(scope.modparam("speeddial.use_domain"))
     return _build_uri_query(scope, call, "new_uri", keys[:key_count])
 
 
 def _build_uri_query(
-    scope: TranslationScope, call: Call, columns: str, keys: list[tuple[str, str]]
+    scope: TranslationScope, call: FunctionCall, columns: str, keys: list[tuple[str, str]]
 ) -> PythonExpression:
     """Return policy code that looks up a new Request-URI with an SQL query and sets it. The table
     name is the first argument of the script function `call`.
@@ -219,12 +221,12 @@ def _build_uri_query(
     tests = " AND ".join(f"{name} = :{name}" for name, _ in keys)
     values = {name: translate_variable(scope, variable).text for name, variable in keys}
     statement = f"SELECT {columns} FROM {argument_text(scope, call)} WHERE {tests} LIMIT 1"
-    scope.add_request_facts(RequestFact.URI_OR_NEXT_HOP_CHANGED)
-    text = f"set_uri_from_row(request, {build_python_await_for_sql(statement, values)})"
+    scope.update_data_flow_facts(DataFlowFact.URI_OR_NEXT_HOP_CHANGED)
+    text = f"set_uri_from_sql_result(request, {generate_sql_call_code(statement, values)})"
     return PythonExpression(text, BOOL_TYPE)
 
 
-def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_dialplan(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `dp_translate(1, "$rU/$rU", $avp(attrs))`, or the same with separate arguments."""
     plan = as_int(translate_argument(scope, call.arguments[0])).text
     first, *outputs = [argument_text(scope, call, at) for at in range(1, 4)]
@@ -235,13 +237,15 @@ def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
     assigned = {name: value for name, value in zip(outputs, values, strict=True) if name}
     number = as_str(translate_format_string(scope, first)).text
     plan_argument = "" if plan == "1" else f", plan={plan}"
-    return emit_lookup_with_outputs(scope, f"request.translate({number}{plan_argument})", assigned)
+    return emit_lookup_and_assign_results(
+        scope, f"request.translate({number}{plan_argument})", assigned
+    )
 
 
 # -- registered contacts --------------------------------------------------------------------------
 
 
-def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_lookup(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate Kamailio's `lookup(table, uri)` and OpenSIPS' `lookup(table, flags, uri)`."""
     if _report_if_location_table_never_filled(scope, call):
         return FALSE_LITERAL
@@ -256,8 +260,10 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     is_single = scope.modparam("registrar.append_branches") == "0" or "b" in flags
     is_loose_routed = _report_removal_of_routes(scope)
     scope.return_code = PythonExpression("-1", INT_TYPE) if uri else LOOKUP_FAILURE_RETURN_CODE
-    scope.add_request_facts(
-        RequestFact.NEXT_HOP_SET, RequestFact.URI_OR_NEXT_HOP_CHANGED, RequestFact.MULTIPLE_BRANCHES
+    scope.update_data_flow_facts(
+        DataFlowFact.NEXT_HOP_SET,
+        DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
+        DataFlowFact.MULTIPLE_BRANCHES,
     )
     options = ", limit=1" * is_single + ", any_method=True" * (not is_filtered)
     options += ", removes_routes=True" * is_loose_routed
@@ -272,12 +278,12 @@ def _define_ignores_user_case_constant(scope: TranslationScope) -> None:
     scope.constants["IGNORES_USER_CASE"] = str(is_sensitive == "0")
 
 
-def _report_if_location_table_never_filled(scope: TranslationScope, call: Call) -> bool:
+def _report_if_location_table_never_filled(scope: TranslationScope, call: FunctionCall) -> bool:
     """Return True if `call` reads a location table, such as "aliases", that the script never fills
     with `save()`. In that case, also add a note to the conversion report.
     """
     table = argument_text(scope, call)
-    saved = [each.argument() for each in scope.script.calls_matching(r"\w*save")]
+    saved = [each.argument_text() for each in scope.script.calls_matching(r"\w*save")]
     if not table or table in (saved or ["location"]):
         return False
     text = f"{format_expression(call)}: nothing is saved there; sipherd has one location table"
@@ -285,11 +291,11 @@ def _report_if_location_table_never_filled(scope: TranslationScope, call: Call) 
     return True
 
 
-def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_registered(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `registered()`, which does not change the destination."""
     if _report_if_location_table_never_filled(scope, call):
         return FALSE_LITERAL
-    if call.name == "reg_fetch_contacts" and scope.script.reads("ulc"):
+    if call.name == "reg_fetch_contacts" and scope.script.find_variable_reads("ulc"):
         return reject_script_function_call(
             scope, call, "read the contacts from request.lookup(uri)"
         )
@@ -304,7 +310,7 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
     return PythonExpression(f"bool(find_contacts(request, {uri}))", BOOL_TYPE)
 
 
-def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_append_branch(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     uri = f", {translate_argument_to_str(scope, call).text}" if argument_text(scope, call) else ""
     if call.name == "append_msg_branch":  # it does not copy the next hop
         scope.emit_line(
@@ -312,7 +318,7 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
         )
     else:
         scope.emit_line(f"append_branch(request{uri})")
-    scope.add_request_facts(RequestFact.NEXT_HOP_SET, RequestFact.MULTIPLE_BRANCHES)
+    scope.update_data_flow_facts(DataFlowFact.NEXT_HOP_SET, DataFlowFact.MULTIPLE_BRANCHES)
     return TRUE_LITERAL
 
 
@@ -323,29 +329,29 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     """Emit the code for the assignment `$du = code`. The value replaces any selected contact or
     gateway, and null clears the next hop.
     """
-    keeps_gateway = scope.may_have_request_fact(RequestFact.GATEWAY_IN_REQUEST_URI)
-    removed: list[str] = [] if keeps_gateway else [RequestFact.GATEWAY_SELECTED]
+    keeps_gateway = scope.may_data_flow_fact_hold(DataFlowFact.GATEWAY_IN_REQUEST_URI)
+    removed: list[str] = [] if keeps_gateway else [DataFlowFact.GATEWAY_SELECTED]
     if code.kind == NONE_TYPE or str_literal_value(code) == "":
         if _report_removal_of_routes(scope):
             scope.emit_line("request.remove_routes()")
-            scope.add_request_facts(
-                RequestFact.MESSAGE_EDITED, removed=[RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE]
+            scope.update_data_flow_facts(
+                DataFlowFact.MESSAGE_EDITED, removed=[DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE]
             )
-        if scope.may_have_request_fact(RequestFact.NEXT_HOP_SET):
+        if scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_SET):
             scope.emit_line('request.values["destination"] = None')
-            scope.add_request_facts(removed=removed)
+            scope.update_data_flow_facts(removed=removed)
         else:
             scope.skip_statement("no next hop is set here")
         return
     value = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
-    if scope.may_have_request_fact(RequestFact.MULTIPLE_BRANCHES):  # it may follow lookup()
+    if scope.may_data_flow_fact_hold(DataFlowFact.MULTIPLE_BRANCHES):  # it may follow lookup()
         scope.emit_line(f"set_destination(request, {value})")
     else:
         scope.emit_line(f'request.values["destination"] = {value}')
     _emit_new_target_mark(scope)
     removed.append(NO_NEW_TARGET_SINCE_RELAY_FACT)
-    scope.add_request_facts(
-        RequestFact.NEXT_HOP_SET, RequestFact.URI_OR_NEXT_HOP_CHANGED, removed=removed
+    scope.update_data_flow_facts(
+        DataFlowFact.NEXT_HOP_SET, DataFlowFact.URI_OR_NEXT_HOP_CHANGED, removed=removed
     )
 
 
@@ -354,8 +360,8 @@ def _report_removal_of_routes(scope: TranslationScope) -> bool:
     because `loose_route()` may have made one of them the next hop.
     """
     is_request = scope.routing_phase != ROUTING_PHASE_REPLY
-    if is_removed := is_request and scope.may_have_request_fact(
-        RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE
+    if is_removed := is_request and scope.may_data_flow_fact_hold(
+        DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE
     ):
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
     return is_removed
@@ -380,7 +386,7 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
     return PythonExpression(f"(destination_uri(request) and {value})", OPTIONAL_STR_TYPE)
 
 
-def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_set_next_hop(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
     _emit_next_hop(
         scope,
@@ -389,7 +395,7 @@ def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpressi
     return TRUE_LITERAL
 
 
-def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
+def emit_code_to_set_relay_option(scope: TranslationScope, name: str, value: str) -> None:
     """Emit policy code that sets an option, such as `timeout`, for later `relay()` calls."""
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         scope.add_report_note(f"{name} cannot be changed once the request is relayed")
@@ -397,7 +403,7 @@ def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
     if name == "timeout" and not scope.is_kamailio and value.isdigit() and int(value) > 180:
         scope.add_report_note("a call rings for at most [limits] timer_c_seconds: raise it")
     scope.emit_line(f'set_relay_option(request, "{name}", {value})')
-    scope.add_request_facts(RequestFact.NEXT_HOP_SET)
+    scope.update_data_flow_facts(DataFlowFact.NEXT_HOP_SET)
 
 
 def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> None:
@@ -410,15 +416,15 @@ def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> 
     if not scope.is_kamailio and re.search(r"(?i)\W(tcp|tls|wss?):", socket.text):
         scope.add_report_note("the socket does not select the transport: put it in the URI")
     scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
-    scope.add_request_facts(RequestFact.NEXT_HOP_SET, RequestFact.MESSAGE_EDITED)
+    scope.update_data_flow_facts(DataFlowFact.NEXT_HOP_SET, DataFlowFact.MESSAGE_EDITED)
 
 
-def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_send_socket(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     _emit_set_send_socket(scope, translate_format_string(scope, argument_text(scope, call)))
     return TRUE_LITERAL
 
 
-def _convert_ruri_alias(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_ruri_alias(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `handle_ruri_alias()`, which needs no code in sipherd. Add a report note if the
     script writes an `;alias=` parameter itself.
     """

@@ -8,10 +8,10 @@ from functools import reduce
 from typing import Final
 
 from workers.convert.functions.messages import (
-    build_arguments_not_null_test,
     build_initial_invite_condition,
+    build_null_check_for_arguments,
     build_out_of_dialog_condition,
-    set_script_wide_flag,
+    record_script_property,
 )
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
@@ -21,7 +21,7 @@ from workers.convert.language.arguments import (
     translate_argument_to_str,
 )
 from workers.convert.language.assignments import emit_variable_assignment
-from workers.convert.language.flow_state import RequestFact
+from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
@@ -32,7 +32,7 @@ from workers.convert.language.scope import (
     SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
     SCRIPT_PROPERTY_EXTRA_CDR_FIELDS,
     SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT,
-    OperandNeedsStatementError,
+    CannotInlineOperandError,
     TranslationScope,
 )
 from workers.convert.language.variables import (
@@ -61,7 +61,7 @@ from workers.convert.output.layout import CodeNodes, IfNode, SimpleStatementNode
 from workers.convert.output.report import VERDICT_CONVERTED
 from workers.convert.script.grammar import (
     BinaryOperation,
-    Call,
+    FunctionCall,
     Literal,
     Variable,
     format_expression,
@@ -95,29 +95,29 @@ _LONGEST_USUAL_CALL_S: Final = 6 * 3600
 # -- Route and Record-Route -----------------------------------------------------------------------
 
 
-def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_loose_route(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `loose_route()` into a test of the Route headers.
 
     It is true for an in-dialog request with this server's own Route, and for an initial request
     with a further Route.
     """
-    if scope.may_have_request_fact(
-        RequestFact.NEXT_HOP_SET
+    if scope.may_data_flow_fact_hold(
+        DataFlowFact.NEXT_HOP_SET
     ):  # a further Route entry replaces the next hop
-        scope.emit_guarded(
+        scope.emit_conditional_line(
             PythonExpression("request.has_route", BOOL_TYPE), 'request.values["destination"] = None'
         )
-    if scope.may_have_request_fact(RequestFact.ROUTE_HEADERS_REMOVED):
+    if scope.may_data_flow_fact_hold(DataFlowFact.ROUTE_HEADERS_REMOVED):
         scope.add_report_note(
             "the original follows a Route even after remove_hf(); sipherd does not"
         )
-    scope.add_request_facts(RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE)
+    scope.update_data_flow_facts(DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE)
     if scope.flow_state.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL_TYPE)
     if scope.routing_phase == ROUTING_PHASE_REQUEST:
         scope.constants[SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE] = ""
         scope.write_variable("follows_route", TRUE_LITERAL)
-        scope.add_request_facts(removed=[RequestFact.PRELOADED_ROUTE_UNCHECKED])
+        scope.update_data_flow_facts(removed=[DataFlowFact.PRELOADED_ROUTE_UNCHECKED])
     if scope.flow_state.in_dialog is None:
         return PythonExpression(
             "request.came_by_our_route or request.has_route", BOOL_TYPE, OR_PRECEDENCE
@@ -125,28 +125,30 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
     return PythonExpression("request.has_route", BOOL_TYPE)
 
 
-def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_record_route(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `record_route()`; with Kamailio's topoh or topos, it hides the topology."""
     if call.name != "record_route":
         _convert_advertised_address(scope, call)
     if parameters := re.sub(r"^[^;]*|;(?:lr|r2|transport)\b[^;]*", "", argument_text(scope, call)):
         _add_route_parameters(scope, parameters)
-    if scope.flow_state.is_reachable_by_initial_invite and not scope.script.calls("create_dialog"):
-        set_script_wide_flag(scope, _SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG)
+    if scope.flow_state.is_reachable_by_initial_invite and not scope.script.find_function_calls(
+        "create_dialog"
+    ):
+        record_script_property(scope, _SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG)
     if scope.routing_phase == ROUTING_PHASE_BRANCH:
-        set_script_wide_flag(scope, _BRANCH_RECORD_ROUTES_KEY)
+        record_script_property(scope, _BRANCH_RECORD_ROUTES_KEY)
     if scope.flow_state.is_reachable_by_initial_invite:
-        set_script_wide_flag(scope, _SCRIPT_RECORD_ROUTES_CALLS)
+        record_script_property(scope, _SCRIPT_RECORD_ROUTES_CALLS)
     if not scope.hides_topology:
         scope.emit_line("request.record_route()")
     else:
         is_masked = scope.modparam("topoh.mask_callid") == "1"
         scope.emit_line(f"request.hide_topology({'call_id=True' * is_masked})")
-    scope.add_request_facts(removed=[RequestFact.NOT_RECORD_ROUTED])
+    scope.update_data_flow_facts(removed=[DataFlowFact.NOT_RECORD_ROUTED])
     return TRUE_LITERAL
 
 
-def _convert_advertised_address(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_advertised_address(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Handle a script function that sets the address in Via or Record-Route. No code is generated.
     Unless the listeners already advertise that address, the conversion report asks for it to be
     added to `[listen]`.
@@ -161,26 +163,26 @@ def _convert_advertised_address(scope: TranslationScope, call: Call) -> PythonEx
     return scope.skip_statement("the listeners advertise this address")
 
 
-def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_hide_topology(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     prefix = scope.modparam("topology_hiding.th_callid_prefix")
     call_id = quote_python_string(prefix) if prefix else "True"
     options = {"C": f"call_id={call_id}", "U": "keep_user=True", "D": "dialog_id_in_user=True"}
     arguments = [text for flag, text in options.items() if flag in argument_text(scope, call)]
     scope.emit_line(f"request.hide_topology({', '.join(arguments)})")
-    scope.add_request_facts(removed=[RequestFact.NOT_RECORD_ROUTED])
-    set_script_wide_flag(scope, _SCRIPT_RECORD_ROUTES_CALLS)
+    scope.update_data_flow_facts(removed=[DataFlowFact.NOT_RECORD_ROUTED])
+    record_script_property(scope, _SCRIPT_RECORD_ROUTES_CALLS)
     if "REGISTER" in scope.flow_state.possible_sip_methods:
-        severity = SEVERITY_MINOR if scope.script.calls("save") else SEVERITY_ROUTING
+        severity = SEVERITY_MINOR if scope.script.find_function_calls("save") else SEVERITY_ROUTING
         scope.add_report_note("a relayed REGISTER keeps its Via and Contact", severity)
     edits = scope.script.calls_matching(r"(?:append|insert|subst)_hf|subst|replace(?:_all)?")
-    if any(re.search(r"(?im)^\W*Contact(?![\w-])", edit.argument()) for edit in edits):
+    if any(re.search(r"(?im)^\W*Contact(?![\w-])", edit.argument_text()) for edit in edits):
         scope.add_report_note("the hidden Contact replaces the one that the script writes")
     if scope.flow_state.possible_sip_methods & {"SUBSCRIBE", "REFER"}:
-        set_script_wide_flag(scope, _SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY)
+        record_script_property(scope, _SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY)
     return TRUE_LITERAL
 
 
-def _convert_topology_hiding_match(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_topology_hiding_match(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `topology_hiding_match()`, which tests whether a request belongs to a dialog with
     topology hiding. The translation is also true for tracked calls without topology hiding.
 
@@ -191,12 +193,14 @@ def _convert_topology_hiding_match(scope: TranslationScope, call: Call) -> Pytho
         return is_ours
     hides_subscriptions = scope.is_variable_assigned(_SCRIPT_HIDES_SUBSCRIBE_TOPOLOGY)
     if hides_subscriptions or scope.is_variable_assigned(_SCRIPT_RECORD_ROUTES_WITHOUT_DIALOG):
-        severity = SEVERITY_MINOR if scope.script.calls("loose_route") else SEVERITY_ROUTING
+        severity = (
+            SEVERITY_MINOR if scope.script.find_function_calls("loose_route") else SEVERITY_ROUTING
+        )
         scope.add_report_note("this is also true for record-routed dialogs", severity)
     return is_ours if hides_subscriptions else logical_and(is_ours, _HAS_DIALOG_EXPRESSION)
 
 
-def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_add_path(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `add_path()` or `mid_registrar_save()` into code that adds a Path header.
     `mid_registrar_save()` is supported only in the mode that forwards every REGISTER.
     """
@@ -210,12 +214,12 @@ def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
         if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
             scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
     scope.skip_statement("only a REGISTER needs a Path")
-    scope.emit_guarded(build_method_test(scope, {"REGISTER"}), "request.add_path()")
-    scope.add_request_facts(removed=[RequestFact.PATH_HEADER_NOT_ADDED])
+    scope.emit_conditional_line(build_method_test(scope, {"REGISTER"}), "request.add_path()")
+    scope.update_data_flow_facts(removed=[DataFlowFact.PATH_HEADER_NOT_ADDED])
     return TRUE_LITERAL
 
 
-def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_route_parameter(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `add_rr_param()` and `check_route_param()` by means of a dialog variable."""
     if call.name == "check_route_param":
         if re.search(r"\b(?:lr|ftag|did|r2|transport)\b", argument_text(scope, call)):
@@ -232,7 +236,7 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
 def _add_route_parameters(scope: TranslationScope, text: str) -> None:
     if re.search(r"\b(?:transport|maddr)=", text):
         scope.add_report_note("Record-Route names the listener and transport that the request uses")
-    elif not scope.script.calls("check_route_param"):
+    elif not scope.script.find_function_calls("check_route_param"):
         scope.add_report_note("Record-Route does not get these parameters", SEVERITY_MINOR)
     elif scope.flow_state.is_reachable_by_initial_invite:
         parts = [
@@ -242,7 +246,7 @@ def _add_route_parameters(scope: TranslationScope, text: str) -> None:
         scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
 
 
-def _convert_is_direction_function(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_is_direction_function(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     from_caller = PythonExpression("request.from_caller", BOOL_TYPE)
     is_downstream = argument_text(scope, call).lower() == "downstream"
     return from_caller if is_downstream else negate_expression(from_caller)
@@ -251,7 +255,7 @@ def _convert_is_direction_function(scope: TranslationScope, call: Call) -> Pytho
 # -- flags ----------------------------------------------------------------------------------------
 
 
-def _convert_script_flag_function(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_script_flag_function(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `setflag(X)`, `isflagset(X)` and similar into a boolean variable."""
     argument, value = call.arguments[0], argument_text(scope, call)
     if not re.fullmatch(r"[\w.-]+", value):
@@ -260,7 +264,7 @@ def _convert_script_flag_function(scope: TranslationScope, call: Call) -> Python
     name = _flag_name(scope, kind, argument.text if isinstance(argument, Literal) else value, value)
     is_nat = kind == "bflag" and value == scope.modparam("usrloc.nat_bflag")
     if is_nat:
-        set_script_wide_flag(scope, f"NAT flag {name}")
+        record_script_property(scope, f"NAT flag {name}")
     if call.name.startswith("is"):
         return _translate_isflagset(scope, call, name, is_nat)
     if call.name == "setflag" and value == scope.modparam("dialog.dlg_flag"):
@@ -268,14 +272,14 @@ def _convert_script_flag_function(scope: TranslationScope, call: Call) -> Python
     if call.name == "setflag" and value in map(scope.modparam, ("acc.log_flag", "acc.db_flag")):
         _mark_request_as_accounted(scope, call)
     if kind == "bflag" and scope.routing_phase == ROUTING_PHASE_BRANCH:
-        if scope.may_have_request_fact(RequestFact.MULTIPLE_BRANCHES):
-            set_script_wide_flag(scope, f"per branch {name}")
+        if scope.may_data_flow_fact_hold(DataFlowFact.MULTIPLE_BRANCHES):
+            record_script_property(scope, f"per branch {name}")
     elif call.name == "setbflag" and "REGISTER" in scope.flow_state.possible_sip_methods:
-        scope.add_request_facts(_STATE_BRANCH_FLAG_SET_PREFIX + name)
+        scope.update_data_flow_facts(_STATE_BRANCH_FLAG_SET_PREFIX + name)
     if call.name == "setbflag" and scope.flow_state.possible_sip_methods != {"REGISTER"}:
-        set_script_wide_flag(scope, f"{scope.routing_phase} {name}")
-    if call.name == "resetbflag" and scope.may_have_request_fact(RequestFact.NEXT_HOP_SET):
-        set_script_wide_flag(scope, f"reset {name}")
+        record_script_property(scope, f"{scope.routing_phase} {name}")
+    if call.name == "resetbflag" and scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_SET):
+        record_script_property(scope, f"reset {name}")
     scope.write_variable(name, TRUE_LITERAL if call.name.startswith("set") else FALSE_LITERAL)
     kinds = ("log", "db", "cdr", "log_missed", "db_missed", "failed_transaction")
     if kind == "flag" and value in (scope.modparam(f"acc.{each}_flag") for each in kinds):
@@ -297,7 +301,7 @@ def _flag_name(scope: TranslationScope, kind: str, text: str, value: str) -> str
 
 
 def _translate_isflagset(
-    scope: TranslationScope, call: Call, name: str, is_nat: bool
+    scope: TranslationScope, call: FunctionCall, name: str, is_nat: bool
 ) -> PythonExpression:
     """Return the Python expression that tests the script's flag `name`. If `lookup()` may have run,
     it also tests the branch flag stored with the registered contact.
@@ -306,7 +310,7 @@ def _translate_isflagset(
     if scope.is_variable_assigned(f"per branch {name}"):
         scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
     is_default = function.name == DEFAULT_ONREPLY_ROUTE_KEY
-    if scope.may_read_hidden_value(name, is_avp=False) or (
+    if scope.may_read_value_set_in_other_route_type(name, is_avp=False) or (
         is_default and name not in function.assigned_variables
     ):
         why = "the original hides the request's flags from the default reply route, and vice versa"
@@ -324,12 +328,12 @@ def _translate_isflagset(
         and any(kind == "failure_route" for kind, _ in scope.route_blocks)
     ):
         scope.add_report_note(f"{name}: a failover branch inherits this flag, unlike in OpenSIPS")
-    if not scope.may_have_request_fact(RequestFact.NEXT_HOP_SET):
+    if not scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_SET):
         return flag
     target = ", reply.target" * (scope.routing_phase == ROUTING_PHASE_REPLY)
     tests = [f"is_nat_contact(request{target})"] * is_nat  # also for bindings from the old server
     if scope.is_variable_assigned(f"saved {name}"):
-        set_script_wide_flag(scope, f"looked up {name}")
+        record_script_property(scope, f"looked up {name}")
         scope.constants["[tables.branch_flags] capacity"] = "100_000"
         tests.append(f'has_stored_branch_flag(request, "{name}"{target})')
     if tests and scope.is_variable_assigned(f"reset {name}"):
@@ -339,14 +343,14 @@ def _translate_isflagset(
 
 def build_registrar_save_call(scope: TranslationScope) -> PythonExpression:
     """Return the code for `save()`, which also stores the branch flags that the script tests."""
-    arguments, helper = "", "save_with_nat_flag"
+    arguments, helper = "", "save_binding_with_nat_flag"
     for fact in scope.flow_state.facts_with_prefix(_STATE_BRANCH_FLAG_SET_PREFIX):
         name = fact.removeprefix(_STATE_BRANCH_FLAG_SET_PREFIX)
-        set_script_wide_flag(scope, f"saved {name}")
+        record_script_property(scope, f"saved {name}")
         if scope.is_variable_assigned(f"looked up {name}"):
             arguments += f", {name}={scope.read_variable(name).text}"
             if not scope.is_variable_assigned(f"NAT flag {name}"):
-                helper = "save_with_flags"
+                helper = "save_binding_with_flags"
     text = f"{helper}(request{arguments})" if arguments else "request.save()"
     return PythonExpression(text, BOOL_TYPE)
 
@@ -355,17 +359,17 @@ def build_registrar_save_call(scope: TranslationScope) -> PythonExpression:
 
 
 def _build_conditional_function_call(
-    scope: TranslationScope, test: PythonExpression, text: str, call: Call | None
+    scope: TranslationScope, test: PythonExpression, text: str, call: FunctionCall | None
 ) -> PythonExpression:
     """Return the code `test and text`, or emit it as an `if` if the script ignores the result."""
     if call and call is not scope.current_call_if_result_unused:
         return logical_and(test, PythonExpression(text, BOOL_TYPE))
-    scope.emit_guarded(test, text)
+    scope.emit_conditional_line(test, text)
     return TRUE_LITERAL
 
 
 def _create_dialog(
-    scope: TranslationScope, flags: str, call: Call | None = None
+    scope: TranslationScope, flags: str, call: FunctionCall | None = None
 ) -> PythonExpression:
     """Generate the code that starts dialog tracking for the call. The returned expression is false
     for any request other than an initial INVITE.
@@ -373,7 +377,7 @@ def _create_dialog(
     if not scope.flow_state.is_reachable_by_initial_invite:
         scope.skip_statement("only an initial INVITE creates a dialog")
         return FALSE_LITERAL
-    scope.add_request_facts(RequestFact.DIALOG_TRACKED)
+    scope.update_data_flow_facts(DataFlowFact.DIALOG_TRACKED)
     flags += "B" * scope.is_modparam_enabled("dialog.send_bye")
     seconds, avp = scope.modparam("dialog.default_timeout"), scope.modparam("dialog.timeout_avp")
     is_short = seconds.isdecimal() and int(seconds) < _LONGEST_USUAL_CALL_S
@@ -387,7 +391,7 @@ def _create_dialog(
 def _may_be_set(scope: TranslationScope, avp: str) -> bool:
     """Return True if the script assigns to an AVP, or uses it otherwise, as for a query result."""
     name = parse_variable(avp).argument.removeprefix("s:")
-    reads = scope.script.reads("avp", with_logs=False)
+    reads = scope.script.find_variable_reads("avp", include_log_statements=False)
     return bool(scope.script.assignments_to(avp)) or any(read.argument == name for read in reads)
 
 
@@ -396,7 +400,9 @@ def _report_bye_at_dialog_timeout(scope: TranslationScope, is_chosen: bool) -> N
     original script did not. The note is added only if `is_chosen` is True, which means that the
     script sets its own timeout.
     """
-    sends_bye = any("B" in call.argument() for call in scope.script.calls("create_dialog"))
+    sends_bye = any(
+        "B" in call.argument_text() for call in scope.script.find_function_calls("create_dialog")
+    )
     sends_bye &= not scope.is_variable_assigned(_SCRIPT_RELAYS_WITHOUT_BYE)
     values = [each.text for each in scope.script.assignments_to("$dlg_ctx(timeout_bye)")]
     if sends_bye or scope.is_modparam_enabled("dialog.send_bye") or (values and "0" not in values):
@@ -407,28 +413,28 @@ def _report_bye_at_dialog_timeout(scope: TranslationScope, is_chosen: bool) -> N
         scope.add_report_note("sipherd hangs up at the dialog timeout, but the original did not")
 
 
-def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_create_dialog(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     flags = argument_text(scope, call)
     if call.name == "dlg_set_property":
         if not all(scope.is_modparam_enabled(f"dialog.ka_{end}") for end in ("timer", "interval")):
             return scope.skip_statement("keepalives need ka_timer and ka_interval")
         flags = {"ka-src": "P", "ka-dst": "p"}.get(flags, "")
     if "B" in flags:  # OpenSIPS adds the flags to an existing dialog
-        scope.add_request_facts(_STATE_AFTER_DLG_MANAGE, removed=[_STATE_DIALOG_WITHOUT_BYE])
+        scope.update_data_flow_facts(_STATE_AFTER_DLG_MANAGE, removed=[_STATE_DIALOG_WITHOUT_BYE])
     else:
-        scope.add_request_facts(_STATE_AFTER_DLG_MANAGE, _STATE_DIALOG_WITHOUT_BYE)
+        scope.update_data_flow_facts(_STATE_AFTER_DLG_MANAGE, _STATE_DIALOG_WITHOUT_BYE)
     created = _create_dialog(scope, flags if re.fullmatch("[BPpRrE]+", flags) else "", call)
     is_in_dialog = negate_expression(build_out_of_dialog_condition(scope))
     is_known = scope.is_kamailio and call is not scope.current_call_if_result_unused
     return logical_or(is_in_dialog, created) if is_known else created
 
 
-def _convert_fix_route(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_fix_route(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     scope.emit_line("request.fix_route()")
     return TRUE_LITERAL
 
 
-def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_dialog_timeout(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     _assign_dialog_timeout(scope, None, translate_argument(scope, call.arguments[0]))
     return TRUE_LITERAL
 
@@ -451,7 +457,9 @@ def _assign_dialog_context(
         scope.add_report_note(f"$dlg_ctx({variable.argument}) is not converted")
 
 
-def _convert_dialog_profile_function(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_dialog_profile_function(
+    scope: TranslationScope, call: FunctionCall
+) -> PythonExpression:
     """Translate `set_dlg_profile("caller", "$fU")` and the other functions for profiles."""
     name = quote_python_string(argument_text(scope, call).partition("/")[0])
     is_size = call.name == "get_profile_size"
@@ -461,7 +469,7 @@ def _convert_dialog_profile_function(scope: TranslationScope, call: Call) -> Pyt
         value = translate_argument_to_str(scope, call, 1).text
         arguments += f", {value}" + ' or "<null>"' * has_value.startswith("$")
     if is_size:
-        if scope.is_kamailio and scope.may_have_request_fact(_STATE_PROFILE_SET_BEFORE_DIALOG):
+        if scope.is_kamailio and scope.may_data_flow_fact_hold(_STATE_PROFILE_SET_BEFORE_DIALOG):
             scope.add_report_note("the size includes this call, which Kamailio counted later")
         size = PythonExpression(f"request.profile_size({arguments})", INT_TYPE)
         emit_variable_assignment(scope, argument_text(scope, call, len(call.arguments) - 1), size)
@@ -475,23 +483,23 @@ def _convert_dialog_profile_function(scope: TranslationScope, call: Call) -> Pyt
             scope.skip_statement("Kamailio ignores this function in a request route")
             return FALSE_LITERAL
         return PythonExpression(f"request.leave_profile({arguments})", BOOL_TYPE)
-    is_pending = not scope.may_have_request_fact(_STATE_AFTER_DLG_MANAGE)
-    scope.add_request_facts(
-        RequestFact.DIALOG_TRACKED, *[_STATE_PROFILE_SET_BEFORE_DIALOG] * is_pending
+    is_pending = not scope.may_data_flow_fact_hold(_STATE_AFTER_DLG_MANAGE)
+    scope.update_data_flow_facts(
+        DataFlowFact.DIALOG_TRACKED, *[_STATE_PROFILE_SET_BEFORE_DIALOG] * is_pending
     )
     is_call = logical_or(build_initial_invite_condition(scope), _HAS_DIALOG_EXPRESSION)
-    test = logical_and(is_call, build_arguments_not_null_test(scope, call))
+    test = logical_and(is_call, build_null_check_for_arguments(scope, call))
     return _build_conditional_function_call(scope, test, f"request.join_profile({arguments})", call)
 
 
 # -- accounting -----------------------------------------------------------------------------------
 
 
-def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_accounting(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `do_accounting("db", "cdr")` into the settings for CDRs."""
     scope.constants["[dialog] cdr_file"] = '"calls.jsonl"'
     if "cdr" in argument_text(scope, call, 1) and scope.flow_state.is_reachable_by_initial_invite:
-        set_script_wide_flag(scope, _SCRIPT_STARTS_CDRS)
+        record_script_property(scope, _SCRIPT_STARTS_CDRS)
     if "db" in argument_text(scope, call):
         scope.constants["[dialog] cdr_tables"] = "true"
     scope.report.record_verdict(
@@ -504,8 +512,8 @@ def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression
     return TRUE_LITERAL
 
 
-def _mark_request_as_accounted(scope: TranslationScope, call: Call) -> None:
-    scope.add_request_facts(_STATE_ACCOUNTING_ENABLED)
+def _mark_request_as_accounted(scope: TranslationScope, call: FunctionCall) -> None:
+    scope.update_data_flow_facts(_STATE_ACCOUNTING_ENABLED)
     if scope.flow_state.possible_sip_methods.isdisjoint(("INVITE", "BYE")):
         scope.add_report_note(
             f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORD_KEEPING
@@ -524,7 +532,7 @@ def _assign_cdr_field(
     target, start = f"$dlg_var({name})", len(scope.emitted_nodes)
     emit_variable_assignment(scope, target, as_str(code))
     if scope.flow_state.is_reachable_by_initial_invite:
-        set_script_wide_flag(scope, f"the INVITE sets the CDR field {name}")
+        record_script_property(scope, f"the INVITE sets the CDR field {name}")
     if scope.flow_state.in_dialog is False or scope.is_variable_assigned(_SCRIPT_STARTS_CDRS):
         return
     if scope.is_variable_assigned(f"the INVITE sets the CDR field {name}"):
@@ -532,7 +540,7 @@ def _assign_cdr_field(
         test = PythonExpression(is_unset, BOOL_TYPE, COMPARISON_PRECEDENCE)
         test = logical_or(build_out_of_dialog_condition(scope), test)
         scope.emitted_nodes[start:] = [IfNode(test, scope.emitted_nodes[start:], [])]
-        if scope.flow_state.in_dialog and scope.script.calls("do_accounting"):
+        if scope.flow_state.in_dialog and scope.script.find_function_calls("do_accounting"):
             text = f"a call has one CDR, which keeps the INVITE's {name}"
             scope.add_report_note(text, SEVERITY_RECORD_KEEPING)
 
@@ -546,10 +554,10 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     state = scope.flow_state
     without_bye = state.request_types_with_fact(_STATE_DIALOG_WITHOUT_BYE)
     if state.restricted_to_request_types(without_bye).is_reachable_by_initial_invite:
-        set_script_wide_flag(scope, _SCRIPT_RELAYS_WITHOUT_BYE)
+        record_script_property(scope, _SCRIPT_RELAYS_WITHOUT_BYE)
     untracked = state.request_types_with_fact(_STATE_ACCOUNTING_ENABLED)
-    untracked &= state.request_types_with_fact(RequestFact.NOT_RECORD_ROUTED)
-    untracked &= ~state.request_types_with_fact(RequestFact.DIALOG_TRACKED)
+    untracked &= state.request_types_with_fact(DataFlowFact.NOT_RECORD_ROUTED)
+    untracked &= ~state.request_types_with_fact(DataFlowFact.DIALOG_TRACKED)
     if state.restricted_to_request_types(untracked).is_reachable_by_initial_invite and not (
         state.facts_with_prefix("branch_route[")
         and scope.is_variable_assigned(_BRANCH_RECORD_ROUTES_KEY)
@@ -558,7 +566,7 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     # Storing the fields starts tracking the call, and so adds Record-Route.
     with_cdr = -1 if scope.is_variable_assigned(_SCRIPT_RECORD_ROUTES_CALLS) else 0
     with_cdr |= state.request_types_with_fact(_STATE_ACCOUNTING_ENABLED)
-    with_cdr |= state.request_types_with_fact(RequestFact.DIALOG_TRACKED)
+    with_cdr |= state.request_types_with_fact(DataFlowFact.DIALOG_TRACKED)
     is_needed = state.restricted_to_request_types(with_cdr).is_reachable_by_initial_invite
     if not is_needed or SCRIPT_PROPERTY_EXTRA_CDR_FIELDS not in scope.constants:
         return
@@ -570,7 +578,7 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
         lines.append(SimpleStatementNode(f'set_dialog_variable(request, "{name}", {value.text})'))
     is_call = build_initial_invite_condition(scope)
     if scope.short_circuit_operand_depth:
-        raise OperandNeedsStatementError
+        raise CannotInlineOperandError
     scope.emitted_nodes += [IfNode(is_call, lines, [])] if is_call != TRUE_LITERAL else lines
 
 

@@ -13,10 +13,10 @@ from workers.convert.language.assignments import (
     emit_conditional_assignments,
     emit_variable_assignment,
 )
-from workers.convert.language.flow_state import RequestFact
-from workers.convert.language.outcomes import ScriptReaction, script_reaction_to_result
+from workers.convert.language.flow_state import DataFlowFact
+from workers.convert.language.outcomes import ScriptPathOutcome, analyze_path_after_function_result
 from workers.convert.language.scope import TranslationScope
-from workers.convert.language.script_variables import avp_stack, sql_result_key
+from workers.convert.language.script_variables import build_avp_list_expression, sql_result_key
 from workers.convert.language.variables import (
     NULL_AS_EMPTY_TRANSFORMATION,
     SCRIPT_VARIABLE_CLASSES,
@@ -42,12 +42,12 @@ from workers.convert.output.code import (
     split_outside_brackets,
     str_literal_value,
 )
-from workers.convert.runtime.values import number_of
+from workers.convert.runtime.values import to_int_or_zero
 from workers.convert.script.grammar import (
     AssignStatement,
     BinaryOperation,
-    Call,
     Expression,
+    FunctionCall,
     Variable,
     format_expression,
 )
@@ -92,7 +92,7 @@ class UnsafeStatementError(ValueError):
 # -- SQL ------------------------------------------------------------------------------------------
 
 
-def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
+def convert_sql_query(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate an SQL call; the values in its statement become bound parameters."""
     is_sqlops = scope.is_kamailio and call.name != "avp_db_query"  # with a connection name first
     text, outputs = (argument_text(scope, call, is_sqlops + at) for at in (0, 1))
@@ -124,13 +124,18 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
         return scope.report_unsupported(
             format_expression(call), "this route cannot wait", SEVERITY_RECORD_KEEPING
         )
-    if is_read or not scope.may_have_request_fact(RequestFact.REQUEST_RELAYED):
-        scope.emit_line(f"lookup_result = {build_python_await_for_sql(statement, values)}")
+    if is_read or not scope.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED):
+        scope.emit_line(f"lookup_result = {generate_sql_call_code(statement, values)}")
     else:  # a lost write must not end a call that is already under way
         scope.emit_line(f"lookup_result = await {_build_python_call_for_sql(statement, values)}")
     if is_read:
         _emit_sql_result_assignments(scope, call, outputs)
-    elif is_sqlops and call.name == "sql_query" and outputs and scope.script.reads("dbr"):
+    elif (
+        is_sqlops
+        and call.name == "sql_query"
+        and outputs
+        and scope.script.find_variable_reads("dbr")
+    ):
         scope.emit_line(f"request.values.pop({sql_result_key(outputs)}, None)")
     # without rows, sqlops succeeds and the other modules fail
     no_rows = f"({2 if is_sqlops else -2} if lookup_result.ok else -1)"
@@ -152,16 +157,18 @@ def _build_python_call_for_sql(statement: str, values: dict[str, str]) -> str:
     method = "sql_query" if _SQL_READ_PATTERN.match(statement) else "sql_execute"
     arguments = [quote_python_string(statement), *map("=".join, values.items())]
     code = f"request.{method}({', '.join(arguments)}, timeout={SQL_TIMEOUT_SECONDS})"
-    has_unquoted_text = any(value.startswith("sql_number(") for value in values.values())
-    return f"start_sql(request, lambda: {code})" if has_unquoted_text else code
+    has_unquoted_text = any(
+        value.startswith("to_numeric_sql_parameter(") for value in values.values()
+    )
+    return f"run_sql_with_numbers(request, lambda: {code})" if has_unquoted_text else code
 
 
-def build_python_await_for_sql(statement: str, values: dict[str, str]) -> str:
+def generate_sql_call_code(statement: str, values: dict[str, str]) -> str:
     """Return the Python source that runs an SQL statement and awaits its result. That code rejects
     the request with 500 if the statement fails at a limit that only sipherd has.
     """
     return (
-        f"raise_if_limit_exceeded(request, await {_build_python_call_for_sql(statement, values)})"
+        f"raise_if_lookup_hit_limit(request, await {_build_python_call_for_sql(statement, values)})"
     )
 
 
@@ -204,48 +211,53 @@ def _resolve_sql_variable(scope: TranslationScope, text: str) -> str:
     return statement
 
 
-def _emit_sql_result_assignments(scope: TranslationScope, call: Call, outputs: str) -> None:
+def _emit_sql_result_assignments(scope: TranslationScope, call: FunctionCall, outputs: str) -> None:
     """Emit code that copies an SQL result into the output variables named by the script's call.
 
     The generated policy holds the result in its variable `lookup_result`.
     """
     targets = [item.text for item in split_format_string(outputs) if isinstance(item, Variable)]
     if call.name == "sql_xquery":
-        stack = avp_stack(scope, parse_variable(f"$xavp({outputs})"), ANY_TYPE)
+        stack = build_avp_list_expression(scope, parse_variable(f"$xavp({outputs})"), ANY_TYPE)
         scope.emit_line(f"{stack}[:0] = xavp_rows(lookup_result)")
     elif call.name == "sql_query" and scope.is_kamailio:
         if outputs:
             scope.emit_line(f"request.values[{sql_result_key(outputs)}] = lookup_result")
     elif not targets:  # the AVPs are named by the number of their column
-        names = (avp.argument.removeprefix("i:") for avp in scope.script.reads("avp"))
+        names = (avp.argument.removeprefix("i:") for avp in scope.script.find_variable_reads("avp"))
         last = max((int(name) for name in names if re.fullmatch(r"\d\d?", name)), default=0)
         targets = [f"$avp({'i:' * scope.is_kamailio}{at + 1})" for at in range(last)]
     others = {}
     for at, target in enumerate(targets):
         if parse_variable(target).variable_class == "avp" and call.name != "sql_query_one":
             skipped = '(None, "")' if call.name == "avp_db_query" else "(None,)"
-            emit_push_sql_column_to_avp(scope, target, at, skipped if scope.is_kamailio else "")
+            emit_sql_column_to_avp_assignment(
+                scope, target, at, skipped if scope.is_kamailio else ""
+            )
         else:
             others[target] = PythonExpression(f"sql_cell(lookup_result, 0, {at})", ANY_TYPE)
     emit_conditional_assignments(scope, PythonExpression("lookup_result.rows"), others)
 
 
-def emit_push_sql_column_to_avp(
-    scope: TranslationScope, avp: str, column_index: int, skipped: str
+def emit_sql_column_to_avp_assignment(
+    scope: TranslationScope, avp: str, column_index: int, ignored_values_code: str
 ) -> None:
     """Emit code that pushes one column of an SQL result onto an AVP, with the first row on top.
 
-    `skipped` is Python code for the values that set no AVP. If it is "", NULL becomes "<null>".
+    `ignored_values_code` is Python code for the values that set no AVP. If it is "", NULL becomes
+    "<null>".
     """
     variable = parse_variable(avp)
     if "$" in script_variable_name(variable):
         scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
         return
     values = f'if_null(value, "<null>") for value in sql_column(lookup_result, {column_index})'
-    if skipped:
+    if ignored_values_code:
         column = f"sql_column(lookup_result, {column_index})"
-        values = f"value for value in {column} if value not in {skipped}"
-    scope.emit_line(f"{avp_stack(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]")
+        values = f"value for value in {column} if value not in {ignored_values_code}"
+    scope.emit_line(
+        f"{build_avp_list_expression(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]"
+    )
 
 
 def _parameterize_sql(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
@@ -352,7 +364,7 @@ def _translate_unquoted_variable(scope: TranslationScope, variable: str) -> str:
     if last.startswith("sql.val"):
         default = {"sql.val.str})": '""', "sql.val.int})": "0"}.get(last)
         return f"if_null({code.text}, {default})" if default else code.text
-    return code.text if code.kind == INT_TYPE else f"sql_number({code.text})"
+    return code.text if code.kind == INT_TYPE else f"to_numeric_sql_parameter({code.text})"
 
 
 def _alias_ambiguous_columns(statement: str) -> str:
@@ -372,7 +384,7 @@ def _alias_ambiguous_columns(statement: str) -> str:
     return "".join([*columns, *rest])
 
 
-def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpression:
+def convert_subscriber_query(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `does_uri_exist()` and `is_user_in()` into a query."""
     which, second = argument_text(scope, call), argument_text(scope, call, 1)
     is_group = call.name.endswith("user_in")
@@ -399,7 +411,7 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
     }
     tests = " AND ".join(f"{column} = :{name}" for name, column in columns.items())
     statement = f"SELECT {columns['username']} FROM {table} WHERE {tests} LIMIT 1"
-    has_row = PythonExpression(f"{build_python_await_for_sql(statement, values)}.rows", BOOL_TYPE)
+    has_row = PythonExpression(f"{generate_sql_call_code(statement, values)}.rows", BOOL_TYPE)
     return logical_and(is_known, has_row)
 
 
@@ -407,7 +419,7 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
 
 
 def _emit_http_request(
-    scope: TranslationScope, call: Call, body: str, content_type: str, timeout: str
+    scope: TranslationScope, call: FunctionCall, body: str, content_type: str, timeout: str
 ) -> None:
     """Emit an HTTP GET, or a POST if `body` is not empty.
 
@@ -415,9 +427,9 @@ def _emit_http_request(
     """
     url = as_str(translate_argument(scope, call.arguments[0]))
     if not re.fullmatch("https?://[!-~]+", str_literal_value(url) or ""):
-        url = PythonExpression(f"http_url({url.text})", STR_TYPE)
+        url = PythonExpression(f"normalize_http_url({url.text})", STR_TYPE)
     timeout = str(
-        min(number_of(timeout) or MAX_POLICY_LOOKUP_SECONDS, MAX_POLICY_LOOKUP_SECONDS)
+        min(to_int_or_zero(timeout) or MAX_POLICY_LOOKUP_SECONDS, MAX_POLICY_LOOKUP_SECONDS)
     )  # 0: no limit
     code = f"http_get({url.text}, timeout={timeout})"
     if body:
@@ -427,10 +439,10 @@ def _emit_http_request(
         sent = as_str(translate_format_string(scope, body)).text
         code = f"http_post({url.text}, {sent}, timeout={timeout}, content_type={kind})"
     scope.constants["[lookups] answer_bytes"] = str(_MAX_HTTP_RESPONSE_BYTES)
-    scope.emit_line(f"lookup_result = raise_if_limit_exceeded(request, await request.{code})")
+    scope.emit_line(f"lookup_result = raise_if_lookup_hit_limit(request, await request.{code})")
 
 
-def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpression:
+def convert_http_client_query(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate Kamailio's `http_client_query(url, [body, [headers,]] result)`."""
     _, *options, result = (
         argument_text(scope, call, at) for at in range(max(len(call.arguments), 2))
@@ -457,7 +469,7 @@ def _is_read(scope: TranslationScope, variable: str) -> bool:
     return scope.is_variable_read(resolved_variable_name(scope, parse_variable(variable)))
 
 
-def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpression:
+def convert_rest_request(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate OpenSIPS' `rest_get(url, body, type, status)` and `rest_post()`."""
     arguments = [argument_text(scope, call, at) for at in range(1, 6)]
     body, content_type, result, result_type, status = (
@@ -467,8 +479,12 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
         return scope.report_unsupported(format_expression(call), "it has no result variable")
     if not scope.can_await or (call.name == "rest_post" and not body):
         return scope.report_unsupported(format_expression(call), "use request.http_post()")
-    is_used = script_reaction_to_result(scope, call, False) is not ScriptReaction.CONTINUES
-    is_used |= _is_read(scope, result) or bool(scope.script.reads("rc", "retcode", "?"))
+    is_used = (
+        analyze_path_after_function_result(scope, call, False) is not ScriptPathOutcome.CONTINUES
+    )
+    is_used |= _is_read(scope, result) or bool(
+        scope.script.find_variable_reads("rc", "retcode", "?")
+    )
     is_new = any(isinstance(each, Variable) for each in call.arguments)  # unquoted only since 3.0
     if is_used and not is_new and scope.script.is_before_opensips_3_1() is not False:
         text = "HTTP status 400 or more succeeds and sets the body, unlike in early OpenSIPS 2"

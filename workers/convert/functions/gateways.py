@@ -13,8 +13,8 @@ from workers.convert.language.arguments import (
     translate_argument,
     translate_argument_to_str,
 )
-from workers.convert.language.assignments import emit_lookup_with_outputs
-from workers.convert.language.flow_state import RequestFact
+from workers.convert.language.assignments import emit_lookup_and_assign_results
+from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.scope import (
     ROUTING_PHASE_FAILURE,
     ROUTING_PHASE_REQUEST,
@@ -38,8 +38,8 @@ from workers.convert.output.code import (
     concatenate,
     str_literal,
 )
-from workers.convert.runtime.values import number_of
-from workers.convert.script.grammar import Call, format_expression
+from workers.convert.runtime.values import to_int_or_zero
+from workers.convert.script.grammar import FunctionCall, format_expression
 from workers.convert.script.variable_syntax import parse_variable
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
@@ -67,7 +67,7 @@ _MODULE_BY_FUNCTION_PREFIX: Final = {
 
 
 def _build_gateway_selection_expression(
-    scope: TranslationScope, call: Call, code: str, *facts: str
+    scope: TranslationScope, call: FunctionCall, code: str, *facts: str
 ) -> PythonExpression:
     """Wrap `code`, a Python call that selects a gateway, as a boolean expression. Also tell the
     converter's flow analysis that a gateway and a next hop are set from here on.
@@ -75,20 +75,22 @@ def _build_gateway_selection_expression(
     if scope.routing_phase not in (ROUTING_PHASE_REQUEST, ROUTING_PHASE_FAILURE):
         return reject_script_function_call(scope, call, "gateways are selected before the relay")
     _report_selection_by_two_modules(scope, call)
-    scope.add_request_facts(
-        RequestFact.NEXT_HOP_SET,
-        RequestFact.URI_OR_NEXT_HOP_CHANGED,
-        RequestFact.GATEWAY_SELECTED,
+    scope.update_data_flow_facts(
+        DataFlowFact.NEXT_HOP_SET,
+        DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
+        DataFlowFact.GATEWAY_SELECTED,
         *facts,
     )
     return PythonExpression(code, BOOL_TYPE)
 
 
-def _report_selection_by_two_modules(scope: TranslationScope, call: Call) -> None:
+def _report_selection_by_two_modules(scope: TranslationScope, call: FunctionCall) -> None:
     """Report a selection that replaces the failover list or the attributes of another module's."""
     mode = CONVERSION_BY_FUNCTION_NAME[call.name].conversion_mode
     fact = f"{_SELECTED_BY_FACT_PREFIX}{mode}"
-    is_needed_later = scope.script.calls("t_on_failure") or scope.modparam("dispatcher.attrs_avp")
+    is_needed_later = scope.script.find_function_calls("t_on_failure") or scope.modparam(
+        "dispatcher.attrs_avp"
+    )
     if is_needed_later and set(scope.flow_state.facts_with_prefix(_SELECTED_BY_FACT_PREFIX)) - {
         fact
     }:
@@ -96,7 +98,7 @@ def _report_selection_by_two_modules(scope: TranslationScope, call: Call) -> Non
             f"{call.name}() replaces the gateways that another module has selected:"
             " the earlier gateways can no longer be used for failover, marked down or read"
         )
-    scope.add_request_facts(fact)
+    scope.update_data_flow_facts(fact)
 
 
 def _build_skip_argument(scope: TranslationScope, module: str) -> str:
@@ -107,7 +109,7 @@ def _build_skip_argument(scope: TranslationScope, module: str) -> str:
     if module == "dispatcher":
         is_pinged = scope.is_modparam_enabled("dispatcher.ds_ping_interval") and (
             scope.modparam("dispatcher.ds_probing_mode") in ("1", "3")
-            or bool(scope.script.calls("ds_mark_dst"))
+            or bool(scope.script.find_function_calls("ds_mark_dst"))
         )
     else:
         is_pinged = not scope.is_kamailio and scope.modparam(f"{module}.probing_interval") != "0"
@@ -122,11 +124,11 @@ def _gateway_set_name(scope: TranslationScope, module: str, group: PythonExpress
     return concatenate([str_literal(f"{module}{'-' if is_listed else ':'}"), group]).text
 
 
-def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_dispatch(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `ds_select_dst(1, 4)` and `ds_select_domain(1, 4)`."""
     group = translate_argument_to_str(scope, call)
     name, flags = _gateway_set_name(scope, "dispatcher", group), argument_text(scope, call, 2)
-    has_failover = "f" in flags.lower() or number_of(scope.modparam("dispatcher.flags")) & 2
+    has_failover = "f" in flags.lower() or to_int_or_zero(scope.modparam("dispatcher.flags")) & 2
     limit = re.sub(r"\D", "", flags) or argument_text(scope, call, 4) if has_failover else "1"
     is_in_uri = call.name.endswith("domain")
     arguments = [
@@ -141,13 +143,13 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
             scope.add_report_note(f"{format_expression(call)}: {parameter} is not converted")
     code = f"select_gateways(request, {', '.join(filter(None, arguments))})"
     selection = _build_gateway_selection_expression(
-        scope, call, code, *[RequestFact.GATEWAY_IN_REQUEST_URI] * is_in_uri
+        scope, call, code, *[DataFlowFact.GATEWAY_IN_REQUEST_URI] * is_in_uri
     )
     count = 'len(request.values["gateways"]) + 1' if has_failover else "0"
     outputs = _dispatcher_result_variables(
         scope, group, PythonExpression(count, INT_TYPE, ADDITION_PRECEDENCE)
     )
-    return emit_lookup_with_outputs(scope, selection.text, outputs) if outputs else selection
+    return emit_lookup_and_assign_results(scope, selection.text, outputs) if outputs else selection
 
 
 def _build_algorithm_argument(scope: TranslationScope, algorithm: str, set_name_code: str) -> str:
@@ -157,11 +159,11 @@ def _build_algorithm_argument(scope: TranslationScope, algorithm: str, set_name_
     """
     if algorithm == "4":
         declare_shared_table(scope, "round_robin", 0, may_grow=False)
-        return f"turn=next_round_robin_turn(request, {set_name_code})"
+        return f"turn=advance_round_robin_counter(request, {set_name_code})"
     if algorithm == "8" or (algorithm == "9" and not scope.is_kamailio):
         scope.constants[SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY] = ""
-        selections = scope.script.calls("ds_select_dst", "ds_select_domain")
-        if {each.argument(1) for each in selections} - {algorithm, "4"}:
+        selections = scope.script.find_function_calls("ds_select_dst", "ds_select_domain")
+        if {each.argument_text(1) for each in selections} - {algorithm, "4"}:
             text = (
                 "priorities now apply to all dispatcher sets, also to those with other algorithms"
             )
@@ -175,7 +177,7 @@ def _build_algorithm_argument(scope: TranslationScope, algorithm: str, set_name_
     key = _HASH_KEY_BY_ALGORITHM.get(algorithm, "")
     if algorithm == "7":
         key = scope.modparam("dispatcher.hash_pvar")
-    elif number_of(scope.modparam("dispatcher.flags")) & 1:
+    elif to_int_or_zero(scope.modparam("dispatcher.flags")) & 1:
         key = key.partition("@")[0]  # this flag hashes only the user
     if algorithm == "5":  # requests without credentials have no key
         return f"key={translate_format_string(scope, key).text}"
@@ -190,7 +192,9 @@ def _dispatcher_result_variables(
     left out.
     """
     context = scope.modparam("dispatcher.xavp_ctx") or "_dsctx_"
-    reads_context = any(context in each.argument for each in scope.script.reads("xavp"))
+    reads_context = any(
+        context in each.argument for each in scope.script.find_variable_reads("xavp")
+    )
     outputs = {
         scope.modparam("dispatcher.grp_avp"): as_int(group),
         scope.modparam("dispatcher.cnt_avp"): count,
@@ -207,20 +211,20 @@ def _script_reads_variable(scope: TranslationScope, variable: str) -> bool:
     )
 
 
-def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_load_balance(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `lb_start()` and `load_balance()`. Both select a gateway. If one was already
     selected for this request, `load_balance()` fails over to the next one instead.
     """
     name = _gateway_set_name(scope, "load_balancer", translate_argument_to_str(scope, call))
     if (
-        scope.script.calls("force_send_socket", "set_send_socket")
+        scope.script.find_function_calls("force_send_socket", "set_send_socket")
         or scope.script.assignments("fs", "socket_out")
         or scope.is_modparam_enabled("tm.disable_6xx_block")
     ):
         text = "a call with a send socket or disable_6xx_block is not counted as load"
         scope.add_report_note(text)
-    continues = call.name != "lb_start" and scope.may_have_request_fact(
-        RequestFact.GATEWAY_SELECTED
+    continues = call.name != "lb_start" and scope.may_data_flow_fact_hold(
+        DataFlowFact.GATEWAY_SELECTED
     )
     resource = translate_argument_to_str(scope, call, 1).text
     arguments = f"{name}, {resource}, {_build_skip_argument(scope, 'load_balancer')}"
@@ -229,7 +233,7 @@ def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpressi
     return PythonExpression(text, BOOL_TYPE, TERNARY_PRECEDENCE) if continues else code
 
 
-def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_do_routing(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate drouting's `do_routing(1)`."""
     group = guard = ""
     if argument_text(scope, call):
@@ -245,11 +249,11 @@ def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression
     )
     code = f"({guard}{code})" if guard else code
     return _build_gateway_selection_expression(
-        scope, call, code, RequestFact.GATEWAY_IN_REQUEST_URI
+        scope, call, code, DataFlowFact.GATEWAY_IN_REQUEST_URI
     )
 
 
-def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_load_gws(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate lcr's `load_gws(1)`, which leaves it to `next_gw()` to choose the first gateway."""
     number = (
         f"{translate_argument_to_str(scope, call, 1).text}, "
@@ -264,25 +268,27 @@ def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
     return TRUE_LITERAL
 
 
-def _convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_next_gateway(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `ds_next_dst()` and similar."""
-    scope.add_request_facts(
-        RequestFact.NEXT_HOP_SET, RequestFact.URI_OR_NEXT_HOP_CHANGED, RequestFact.GATEWAY_SELECTED
+    scope.update_data_flow_facts(
+        DataFlowFact.NEXT_HOP_SET,
+        DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
+        DataFlowFact.GATEWAY_SELECTED,
     )
     if call.name not in _URI_FAILOVER_CODE_BY_FUNCTION:
         return PythonExpression("next_gateway(request)", BOOL_TYPE)
-    scope.add_request_facts(RequestFact.GATEWAY_IN_REQUEST_URI)
+    scope.update_data_flow_facts(DataFlowFact.GATEWAY_IN_REQUEST_URI)
     return PythonExpression(_URI_FAILOVER_CODE_BY_FUNCTION[call.name], BOOL_TYPE)
 
 
-def _convert_mark_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_mark_gateway(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `ds_mark_dst()`, `lb_disable_dst()` and `dr_disable()`."""
     state = argument_text(scope, call).lower()
     if state == "p" and scope.is_kamailio:
         return scope.skip_statement("it only starts pings, and sipherd pings every gateway")
     # OpenSIPS 2 spells it with a second h
     thresholds = (scope.modparam(f"dispatcher.ds_probing_thres{h}old") for h in ("h", "hh"))
-    threshold = max(map(number_of, thresholds)) or (1 if scope.is_kamailio else 3)
+    threshold = max(map(to_int_or_zero, thresholds)) or (1 if scope.is_kamailio else 3)
     if state[:1] in ("t", "p") and threshold > 1:
         text = f"instead of {threshold} marks, three timeouts or 503s in a row mark a gateway down"
         scope.add_report_note(text, SEVERITY_MINOR)
@@ -290,7 +296,7 @@ def _convert_mark_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     return PythonExpression("mark_gateway_down(request)", BOOL_TYPE)
 
 
-def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_find_gateway(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `ds_is_from_list(1)`, `ds_is_in_list("$si", "$sp", 1)` and `is_from_gw()`."""
     module = _MODULE_BY_FUNCTION_PREFIX[call.name[:2]]
     arguments_code = [argument_text(scope, call, at) for at in range(3)]
@@ -321,7 +327,9 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     if group not in ("", "-1"):
         arguments.append(_gateway_set_name(scope, module, translate_format_string(scope, group)))
     elif module == "dispatcher" and SCRIPT_PROPERTY_USES_DISPATCHER_FILE in scope.constants:
-        has_other_sets = scope.script.loads("load_balancer", "drouting", "lcr", "uac_registrant")
+        has_other_sets = scope.script.loads_any_module(
+            "load_balancer", "drouting", "lcr", "uac_registrant"
+        )
         if has_other_sets or scope.modparam("uac.reg_db_url"):
             return reject_script_function_call(
                 scope, call, "name each set in request.find_gateway()", SEVERITY_SECURITY
@@ -332,8 +340,8 @@ def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
         return PythonExpression(f"is_gateway(request, {', '.join(arguments)})", BOOL_TYPE)
     code = f"request.find_gateway({', '.join(arguments)})"
     if call.name == "ds_is_in_list" and scope.modparam("dispatcher.attrs_avp"):
-        gateway = emit_lookup_with_outputs(scope, code, {})
-        scope.emit_guarded(gateway, f'request.values["gateway"] = {gateway.text}')
+        gateway = emit_lookup_and_assign_results(scope, code, {})
+        scope.emit_conditional_line(gateway, f'request.values["gateway"] = {gateway.text}')
         return gateway
     return PythonExpression(f"{code} is not None", BOOL_TYPE, COMPARISON_PRECEDENCE)
 

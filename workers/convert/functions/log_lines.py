@@ -14,7 +14,7 @@ from workers.convert.output.code import (
     str_literal_value,
 )
 from workers.convert.output.report import VERDICT_NEEDS_DECISION
-from workers.convert.script.grammar import Call, Variable
+from workers.convert.script.grammar import FunctionCall, Variable
 from workers.convert.script.variable_syntax import split_format_string
 from workers.convert.tables.mappings import SEVERITY_MINOR
 
@@ -28,7 +28,7 @@ LEVEL_BY_FUNCTION: Final = {
 _LEVEL_BY_LETTER: Final = dict.fromkeys("ABCE", "error") | {"W": "warning", "D": "debug"}
 
 
-def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
+def convert_log(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `xlog([facility,] [level,] text)`, `xinfo(text)`, `log(level, text)` and so on."""
     *options, text = [literal_text(scope, item) for item in call.arguments] or [""]
     level = _parse_log_level(scope, options[-1]) if options else LEVEL_BY_FUNCTION[call.name]

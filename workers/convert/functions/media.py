@@ -8,10 +8,10 @@ from typing import Final
 from workers.convert.functions.messages import (
     STATE_SCRIPT_TESTED_FOR_BODY,
     build_initial_invite_condition,
-    set_script_wide_flag,
+    record_script_property,
     warn_if_change_affects_all_branches,
 )
-from workers.convert.functions.rtpengine_flags import possible_relay_options
+from workers.convert.functions.rtpengine_flags import translate_rtpengine_flags
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
     argument_text,
@@ -20,10 +20,10 @@ from workers.convert.language.arguments import (
     translate_argument,
     translate_argument_to_str,
 )
-from workers.convert.language.assignments import emit_lookup_with_outputs
-from workers.convert.language.flow_state import RequestFact
+from workers.convert.language.assignments import emit_lookup_and_assign_results
+from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.outcomes import ScriptReaction, script_reaction_to_result
+from workers.convert.language.outcomes import ScriptPathOutcome, analyze_path_after_function_result
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     ROUTING_PHASE_BRANCH,
@@ -32,7 +32,7 @@ from workers.convert.language.scope import (
     ROUTING_PHASE_REQUEST,
     TranslationScope,
 )
-from workers.convert.language.variable_reads import python_for_received_message
+from workers.convert.language.variable_reads import python_expression_for_received_message
 from workers.convert.language.variables import (
     translate_interpolated_string,
     translate_variable,
@@ -50,7 +50,7 @@ from workers.convert.output.code import (
     negate_expression,
     parse_expression,
 )
-from workers.convert.script.grammar import Call
+from workers.convert.script.grammar import FunctionCall
 from workers.convert.script.tokens import parse_script_number
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORD_KEEPING
@@ -83,7 +83,7 @@ _NAT_TEST_NAMES: Final = {
 }
 
 
-def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_nat_test(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `nat_uac_test("19")` and `client_nat_test("3")`."""
     text = argument_text(scope, call)
     names = re.split(r"\s*,\s*", text)
@@ -104,13 +104,13 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
     return PythonExpression(f"nat_test({message}.received, {message}.source, {tests})", BOOL_TYPE)
 
 
-def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_fix_contact(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `fix_nated_contact()` and similar. sipherd keeps the source address in Record-Route
     or Path, so Contact is changed only for the methods that may be relayed without them.
     """
     is_parameter = "alias" in call.name or call.name == "add_rcv_param"
-    scope.add_request_facts(
-        RequestFact.NAT_CONTACT_FIXED, *[_STATE_CONTACT_HAS_PARAMETER] * is_parameter
+    scope.update_data_flow_facts(
+        DataFlowFact.NAT_CONTACT_FIXED, *[_STATE_CONTACT_HAS_PARAMETER] * is_parameter
     )
     message = request_or_reply_variable_name(scope)
     needed = {
@@ -125,7 +125,7 @@ def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpressio
     if not methods or call.name == "add_rcv_param":
         return scope.skip_statement(CONVERSION_BY_FUNCTION_NAME[call.name].sipherd_equivalent)
     text = f"fix_nated_contact({message}{', as_alias=True' * is_parameter})"
-    scope.emit_guarded(build_method_test(scope, methods), text)
+    scope.emit_conditional_line(build_method_test(scope, methods), text)
     return TRUE_LITERAL
 
 
@@ -134,31 +134,35 @@ def handle_missing_route_headers(scope: TranslationScope) -> None:
     uses a feature for which sipherd needs them: NAT traversal or topology hiding.
     """
     state = scope.flow_state
-    unrouted = state.request_types_with_fact(RequestFact.NOT_RECORD_ROUTED)
+    unrouted = state.request_types_with_fact(DataFlowFact.NOT_RECORD_ROUTED)
     later_facts: set[str] = set()
     armed = [*state.facts_with_prefix("branch_route["), *state.facts_with_prefix("onreply_route[")]
     for key in (*armed, DEFAULT_ONREPLY_ROUTE_KEY):
         if route := scope.previous_pass_route_summaries.get(key):
             later_facts |= route.added_request_facts
             if key.startswith("branch") and (after := route.flow_state_after_return):
-                still_unrouted = after.request_types_with_fact(RequestFact.NOT_RECORD_ROUTED)
+                still_unrouted = after.request_types_with_fact(DataFlowFact.NOT_RECORD_ROUTED)
                 unrouted &= still_unrouted | ~state.request_types_with_fact(key)
 
     def methods_with(fact: str, kinds: int) -> set[str]:
         kinds &= -1 if fact in later_facts else state.request_types_with_fact(fact)
         return state.restricted_to_request_types(kinds).possible_sip_methods
 
-    without_path = state.request_types_with_fact(RequestFact.PATH_HEADER_NOT_ADDED)
-    fixed = methods_with(RequestFact.NAT_CONTACT_FIXED, unrouted) & _DIALOG_CREATING_METHODS
-    without_path &= state.request_types_with_fact(RequestFact.NAT_CONTACT_FIXED)
+    without_path = state.request_types_with_fact(DataFlowFact.PATH_HEADER_NOT_ADDED)
+    fixed = methods_with(DataFlowFact.NAT_CONTACT_FIXED, unrouted) & _DIALOG_CREATING_METHODS
+    without_path &= state.request_types_with_fact(DataFlowFact.NAT_CONTACT_FIXED)
     is_register = "REGISTER" in state.restricted_to_request_types(without_path).possible_sip_methods
     for method in (*fixed, *["REGISTER"] * is_register):
-        set_script_wide_flag(scope, _RELAYED_WITHOUT_RECORD_ROUTE_PREFIX + method)
+        record_script_property(scope, _RELAYED_WITHOUT_RECORD_ROUTE_PREFIX + method)
     if "REGISTER" in methods_with(_STATE_CONTACT_HAS_PARAMETER, without_path):
         scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
     elif is_register and _may_accept_connections(scope):
         scope.add_report_note("to call a phone over its TCP connection, call request.add_path()")
-    if fixed and scope.script.calls("handle_ruri_alias") and not scope.script.calls("loose_route"):
+    if (
+        fixed
+        and scope.script.find_function_calls("handle_ruri_alias")
+        and not scope.script.find_function_calls("loose_route")
+    ):
         scope.add_report_note("sipherd does not decode ;alias=: call request.record_route()")
     # topoh and topos leave REGISTER and PUBLISH as they are
     hidden = state.restricted_to_request_types(unrouted).possible_sip_methods
@@ -176,14 +180,14 @@ def _may_accept_connections(scope: TranslationScope) -> bool:
     return not (is_udp or scope.is_modparam_enabled("disable_tcp"))
 
 
-def _convert_force_rport(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_force_rport(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     if scope.routing_phase != ROUTING_PHASE_REQUEST:
         return scope.skip_statement("the address for responses is chosen before this route runs")
     scope.emit_line("request.force_rport()")
     return TRUE_LITERAL
 
 
-def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_fix_nated_sdp(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     text = argument_text(scope, call)
     flags = parse_script_number(text) if re.fullmatch(r"\d+|0x[0-9a-fA-F]+", text) else 0
     lines = "c" * bool(flags & 2 or "media-ip" in text) + "o" * bool(flags & 8 or "origin" in text)
@@ -204,7 +208,7 @@ def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpress
     return PythonExpression(f"bool({request_or_reply_variable_name(scope)}.sdp)", BOOL_TYPE)
 
 
-def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_anchor_media(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `rtpengine_manage()` and similar into `anchor_media()`, which is needed only for a
     call's first SDP offer.
     """
@@ -219,19 +223,19 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     )
     flags = argument_text(scope, call) if "engine_" in call.name and not is_end else ""
     is_recording = "recording" in call.name
-    choices = [{"record": True}] if is_recording else possible_relay_options(scope, flags)
+    choices = [{"record": True}] if is_recording else translate_rtpengine_flags(scope, flags)
     is_beyond_transport = any(
         name != "callee" or value == "srtp" for each in choices for name, value in each.items()
     )
     if is_beyond_transport:
-        set_script_wide_flag(scope, _NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG)
+        record_script_property(scope, _NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG)
     if is_end or not is_first_offer:
         return _skip_relay_call_for_subsequent_sdp(scope, call, set().union(*choices))
-    set_script_wide_flag(scope, _SCRIPT_ANCHORS_MEDIA_FLAG)
+    record_script_property(scope, _SCRIPT_ANCHORS_MEDIA_FLAG)
     for name in set().union(*choices):
-        set_script_wide_flag(scope, _FIRST_OFFER_OPTION_FLAG_PREFIX + name)
-    if scope.may_have_request_fact(STATE_SCRIPT_TESTED_FOR_BODY):
-        set_script_wide_flag(scope, _SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG)
+        record_script_property(scope, _FIRST_OFFER_OPTION_FLAG_PREFIX + name)
+    if scope.may_data_flow_fact_hold(STATE_SCRIPT_TESTED_FOR_BODY):
+        record_script_property(scope, _SCRIPT_ANCHORS_ONLY_WITH_SDP_FLAG)
     _convert_relay_failure(scope, call)
     if "engine_" not in call.name and "l" in argument_text(scope, call).lower():
         scope.add_report_note("with the flag l, rtpproxy did not anchor a new call")
@@ -239,28 +243,30 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
     if any(choices) and "$" in flags and not is_recording:
         arguments = [f"**rtpengine_options({translate_interpolated_string(scope, flags).text})"]
     _report_later_attempt(scope)
-    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_have_request_fact(
-        RequestFact.MULTIPLE_BRANCHES
+    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_data_flow_fact_hold(
+        DataFlowFact.MULTIPLE_BRANCHES
     ):
         arguments.insert(0, "per_branch=True")
         if is_beyond_transport:
             scope.add_report_note("parallel branches all get the media options of the last one")
     scope.emit_line(f"anchor_media({', '.join(['request', *arguments])})")
-    scope.add_request_facts(RequestFact.DIALOG_TRACKED, _SCRIPT_ANCHORS_MEDIA_FLAG)
+    scope.update_data_flow_facts(DataFlowFact.DIALOG_TRACKED, _SCRIPT_ANCHORS_MEDIA_FLAG)
     return TRUE_LITERAL
 
 
-def _convert_relay_failure(scope: TranslationScope, call: Call) -> None:
+def _convert_relay_failure(scope: TranslationScope, call: FunctionCall) -> None:
     """Set `[media] when_unavailable` according to what the script does if this call fails."""
-    outcome = script_reaction_to_result(scope, call, False)
-    if outcome is ScriptReaction.REJECTS:
-        set_script_wide_flag(scope, _REJECTS_WITHOUT_RELAY_KEY)
+    outcome = analyze_path_after_function_result(scope, call, False)
+    if outcome is ScriptPathOutcome.REJECTS:
+        record_script_property(scope, _REJECTS_WITHOUT_RELAY_KEY)
     is_rejected = scope.is_variable_assigned(_REJECTS_WITHOUT_RELAY_KEY)
-    if outcome is ScriptReaction.REJECTS or is_rejected:
+    if outcome is ScriptPathOutcome.REJECTS or is_rejected:
         scope.constants.pop("[media] when_unavailable", None)
     else:
         scope.constants["[media] when_unavailable"] = '"bypass"'
-    if outcome is ScriptReaction.UNKNOWN or (is_rejected and outcome is ScriptReaction.CONTINUES):
+    if outcome is ScriptPathOutcome.UNKNOWN or (
+        is_rejected and outcome is ScriptPathOutcome.CONTINUES
+    ):
         scope.add_report_note("if no relay accepts the call, see [media] when_unavailable")
 
 
@@ -272,18 +278,18 @@ def _may_first_offer_have(scope: TranslationScope, *option_names: str) -> bool:
 
 def _report_later_attempt(scope: TranslationScope) -> None:
     """Report that an attempt after a failover cannot change how the call's media is anchored."""
-    if not scope.may_have_request_fact(RequestFact.REQUEST_RELAYED):
+    if not scope.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED):
         return
     is_branch = scope.routing_phase == ROUTING_PHASE_BRANCH
     has_options = _may_first_offer_have(scope, "callee", "networks", "codecs", "record", "unknown")
-    if has_options or not (is_branch or scope.may_have_request_fact(_SCRIPT_ANCHORS_MEDIA_FLAG)):
+    if has_options or not (is_branch or scope.may_data_flow_fact_hold(_SCRIPT_ANCHORS_MEDIA_FLAG)):
         scope.add_report_note("a later attempt keeps the first one's media relay and its options")
     else:
         scope.add_report_note("this is anchored only if the first attempt was", SEVERITY_MINOR)
 
 
 def _skip_relay_call_for_subsequent_sdp(
-    scope: TranslationScope, call: Call, option_names: set[str]
+    scope: TranslationScope, call: FunctionCall, option_names: set[str]
 ) -> PythonExpression:
     """Handle a call of a media relay function for an SDP answer, an in-dialog offer or a late
     offer. It needs no policy code, because `anchor_media()` on the initial INVITE covers the whole
@@ -299,7 +305,7 @@ def _skip_relay_call_for_subsequent_sdp(
                 text = "for a late offer, call anchor_media() for an INVITE without SDP"
                 scope.add_report_note(text)
             else:
-                set_script_wide_flag(scope, _SCRIPT_ANCHORS_LATE_OFFERS_FLAG)
+                record_script_property(scope, _SCRIPT_ANCHORS_LATE_OFFERS_FLAG)
     if scope.pass_number and not scope.is_variable_assigned(_SCRIPT_ANCHORS_MEDIA_FLAG):
         scope.add_report_note("call anchor_media() for the initial INVITE")
     elif "record" in option_names and not (
@@ -312,7 +318,7 @@ def _skip_relay_call_for_subsequent_sdp(
     return scope.skip_statement("the initial INVITE decides how all SDP of a call is anchored")
 
 
-def emit_anchor_media_for_late_offer(scope: TranslationScope) -> None:
+def emit_media_anchoring_for_late_offer(scope: TranslationScope) -> None:
     """Emit `anchor_media()` for an initial INVITE without SDP. This is needed if the script engages
     the media relay in a reply route, when the SDP offer arrives in a response (late offer).
     """
@@ -323,43 +329,45 @@ def emit_anchor_media_for_late_offer(scope: TranslationScope) -> None:
     ):
         has_no_offer = negate_expression(PythonExpression("request.sdp", BOOL_TYPE))
         test = logical_and(build_initial_invite_condition(scope), has_no_offer)
-        scope.emit_guarded(test, "request.anchor_media(**media_options(request))")
+        scope.emit_conditional_line(
+            test, "request.anchor_media(**merge_media_relay_options(request))"
+        )
 
 
-def _convert_media_set(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_media_set(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     number = as_int(translate_argument(scope, call.arguments[0])).text
-    set_script_wide_flag(scope, _NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG)
-    scope.emit_line(f"media_options(request, relay_set={number})")
+    record_script_property(scope, _NEEDS_EXPLICIT_MEDIA_OPTIONS_FLAG)
+    scope.emit_line(f"merge_media_relay_options(request, relay_set={number})")
     return TRUE_LITERAL
 
 
 # {sdp} stands for the received SDP, and {0} for the argument.
 _SDP_TEST_TEMPLATES: Final = {
-    "sdp_with_media": "{0}.lower() in media_fields({sdp}.lower(), 0, 1)",
-    "sdp_with_transport": "{0}.lower() in media_fields({sdp}.lower(), 2, 3)",
-    "sdp_with_transport_like": '{0} in " ".join(media_fields({sdp}, 2, 3))',
+    "sdp_with_media": "{0}.lower() in sdp_media_line_fields({sdp}.lower(), 0, 1)",
+    "sdp_with_transport": "{0}.lower() in sdp_media_line_fields({sdp}.lower(), 2, 3)",
+    "sdp_with_transport_like": '{0} in " ".join(sdp_media_line_fields({sdp}, 2, 3))',
     "sdp_with_codecs_by_name": "has_codec({sdp}, {0})",
 }
 
 
-def _convert_sdp_read(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_sdp_read(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate the functions that test the received SDP, or copy from it into an AVP."""
-    scope.add_request_facts(STATE_SCRIPT_TESTED_FOR_BODY)
-    sdp = f"sdp_of({python_for_received_message(scope)})"
+    scope.update_data_flow_facts(STATE_SCRIPT_TESTED_FOR_BODY)
+    sdp = f"sdp_of({python_expression_for_received_message(scope)})"
     if template := _SDP_TEST_TEMPLATES.get(call.name):
         value = translate_argument_to_str(scope, call).as_parenthesized_operand(ATOM_PRECEDENCE)
         return parse_expression(template.format(value, sdp=sdp), BOOL_TYPE)
-    code = f"non_null({sdp} or None)"
+    code = f"to_list_unless_none({sdp} or None)"
     if call.name == "sdp_get_line_startswith":
         code = f"sdp_lines({sdp}, {translate_argument_to_str(scope, call, 1).text})"
     output = {argument_text(scope, call): PythonExpression("found[0]", STR_TYPE)}
-    return emit_lookup_with_outputs(scope, code, output)
+    return emit_lookup_and_assign_results(scope, code, output)
 
 
-def _convert_sdp(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_sdp(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `is_audio_on_hold()` and the functions that keep or remove codecs."""
     sdp = f"{request_or_reply_variable_name(scope)}.sdp"
-    scope.add_request_facts(STATE_SCRIPT_TESTED_FOR_BODY)
+    scope.update_data_flow_facts(STATE_SCRIPT_TESTED_FOR_BODY)
     if call.name == "is_audio_on_hold":
         return PythonExpression(f"{sdp}.is_hold", BOOL_TYPE)
     value = translate_argument_to_str(scope, call).as_parenthesized_operand(ATOM_PRECEDENCE)

@@ -16,7 +16,7 @@ from workers.convert.language.arguments import (
     translate_argument,
     translate_argument_to_str,
 )
-from workers.convert.language.flow_state import RequestFact, methods_tested_by_condition
+from workers.convert.language.flow_state import DataFlowFact, methods_tested_by_condition
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
     ROUTING_PHASE_BRANCH,
@@ -25,8 +25,8 @@ from workers.convert.language.scope import (
     SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE,
     TranslationScope,
 )
-from workers.convert.language.transformations import build_substitution
-from workers.convert.language.variable_reads import python_for_received_message
+from workers.convert.language.transformations import translate_sed_substitution
+from workers.convert.language.variable_reads import python_expression_for_received_message
 from workers.convert.language.variables import translate_interpolated_string
 from workers.convert.output.code import (
     BOOL_TYPE,
@@ -50,7 +50,7 @@ from workers.convert.output.code import (
 )
 from workers.convert.runtime.messages import display_name
 from workers.convert.runtime.values import python_regex
-from workers.convert.script.grammar import OMITTED_ARGUMENT, BinaryOperation, Call, Variable
+from workers.convert.script.grammar import OMITTED_ARGUMENT, BinaryOperation, FunctionCall, Variable
 from workers.convert.script.index import ScriptIndex
 from workers.convert.script.variable_syntax import ParsedVariable
 from workers.convert.tables.mappings import (
@@ -84,28 +84,28 @@ def build_initial_invite_condition(scope: TranslationScope) -> PythonExpression:
     return logical_and(build_method_test(scope, {"INVITE"}), build_out_of_dialog_condition(scope))
 
 
-def set_script_wide_flag(scope: TranslationScope, key: str) -> None:
-    """Set the converter's flag `key`, which records a finding about the whole script rather than
-    about one path through it. The flag is stored like a script variable, so
+def record_script_property(scope: TranslationScope, property_name: str) -> None:
+    """Set the converter's flag `property_name`, which records a finding about the whole script
+    rather than about one path through it. The flag is stored like a script variable, so
     `scope.is_variable_assigned(key)` tests it.
     """
-    scope.get_variable_usage(key).value_types.add(BOOL_TYPE)
+    scope.get_variable_usage(property_name).value_types.add(BOOL_TYPE)
 
 
-def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_is_method(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     methods = methods_tested_by_condition(call, scope.defines)
     if methods is None:
         return reject_script_function_call(scope, call, "the method name must be a constant")
     return build_method_test(scope, methods)
 
 
-def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_has_totag(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return PythonExpression("bool(reply.received.to_tag)", BOOL_TYPE)
     return negate_expression(build_out_of_dialog_condition(scope))
 
 
-def _convert_is_first_hop(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_is_first_hop(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return PythonExpression("is_first_hop(request, reply)", BOOL_TYPE)
     return PythonExpression(
@@ -113,7 +113,7 @@ def _convert_is_first_hop(scope: TranslationScope, call: Call) -> PythonExpressi
     )
 
 
-def _convert_max_forwards(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_max_forwards(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `mf_process_maxfwd_header(10)`; sipherd itself decrements or adds the header."""
     if call.name != "is_maxfwd_lt":
         codes = "{0: -1, None: 2}.get(request.max_forwards, 1)"
@@ -133,7 +133,7 @@ def _is_header_managed_by_sipherd(name: str) -> bool:
 
 
 def translate_header_lines(
-    scope: TranslationScope, call: Call
+    scope: TranslationScope, call: FunctionCall
 ) -> list[str] | str | PythonExpression:
     """Translate the SIP header lines in the first argument of a script function call into Python
     code.
@@ -161,7 +161,7 @@ def translate_header_lines(
     ]
 
 
-def _convert_add_header(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_add_header(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `append_hf()` and `insert_hf()`."""
     lines = translate_header_lines(scope, call)
     if isinstance(lines, PythonExpression):
@@ -186,7 +186,7 @@ def _build_header_addition(
     message, name = request_or_reply_variable_name(scope), name.lower()
     was_appended, was_inserted = (
         any(
-            scope.may_have_request_fact(f"{STATE_HEADER_ADDED_PREFIX}{item} by {verb}")
+            scope.may_data_flow_fact_hold(f"{STATE_HEADER_ADDED_PREFIX}{item} by {verb}")
             for item in ("*", name)
         )
         or (
@@ -199,10 +199,10 @@ def _build_header_addition(
         for verb in ("append_hf", "insert_hf")
     )
     if name == "*" or name in _removed_header_names(scope.script):
-        scope.add_request_facts(STATE_HEADER_ADDED_PREFIX + name)
+        scope.update_data_flow_facts(STATE_HEADER_ADDED_PREFIX + name)
     inserted = _inserted_header_names(scope.script)
     if inserted and (name == "*" or inserted & {"*", name}):
-        scope.add_request_facts(f"{STATE_HEADER_ADDED_PREFIX}{name} by {function}")
+        scope.update_data_flow_facts(f"{STATE_HEADER_ADDED_PREFIX}{name} by {function}")
     if function == "append_hf":
         return f"{message}.headers.append({value_code})"
     if not was_appended:
@@ -219,7 +219,7 @@ def _inserted_header_names(script: ScriptIndex) -> frozenset[str]:
     """Return the lower-case names of the headers that the script adds with `insert_hf()`; "*"
     stands for a name that cannot be determined.
     """
-    texts = (call.argument().strip() for call in script.calls("insert_hf"))
+    texts = (call.argument_text().strip() for call in script.find_function_calls("insert_hf"))
     matches = (re.fullmatch(r"([\w.-]+) *:.*", text) for text in texts)
     return frozenset(match[1].lower() if match else "*" for match in matches)
 
@@ -227,16 +227,16 @@ def _inserted_header_names(script: ScriptIndex) -> frozenset[str]:
 @lru_cache(1)
 def _removed_header_names(script: ScriptIndex) -> frozenset[str]:
     """Return the lower-case constant names of the headers that `remove_hf()` removes."""
-    names = (call.constant() for call in script.calls("remove_hf"))
+    names = (call.constant_argument() for call in script.find_function_calls("remove_hf"))
     return frozenset(name.lower().removesuffix(":") for name in names if name)
 
 
-def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_remove_header(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `remove_hf("Name")` and `remove_hf_re("^X-")`, which remove received headers but
     not those that the script has added.
     """
     name, message = argument_text(scope, call), request_or_reply_variable_name(scope)
-    received = python_for_received_message(scope)
+    received = python_expression_for_received_message(scope)
     kind = argument_text(scope, call, 1) or call.name.removeprefix("remove_hf").lstrip("_")
     if kind:  # "re" or "glob", or the flag "r" or "g" of OpenSIPS 2
         pattern = "^" + fnmatch.translate(name) if kind[0] == "g" else python_regex(name)
@@ -249,19 +249,19 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         test = f"re.search({regex_literal(pattern)}, name, re.I)"
         names = f"[name for name in {received}.headers if {test}]"
         return PythonExpression(
-            f"remove_received_headers({message}, {received}, {names})", BOOL_TYPE
+            f"remove_original_headers({message}, {received}, {names})", BOOL_TYPE
         )
     if name.lower() == "route" and message == "request":
         scope.constants[SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE] = ""
-        if scope.may_have_request_fact(
-            RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE
+        if scope.may_data_flow_fact_hold(
+            DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE
         ):  # $du outlasts the header
             keep = 'request.values["destination"] = destination_uri(request)'
-            scope.emit_guarded(PythonExpression("request.has_route", BOOL_TYPE), keep)
-            scope.add_request_facts(RequestFact.NEXT_HOP_SET)
+            scope.emit_conditional_line(PythonExpression("request.has_route", BOOL_TYPE), keep)
+            scope.update_data_flow_facts(DataFlowFact.NEXT_HOP_SET)
         scope.emit_line("request.remove_routes()")
-        scope.add_request_facts(
-            RequestFact.ROUTE_HEADERS_REMOVED, removed=[RequestFact.PRELOADED_ROUTE_UNCHECKED]
+        scope.update_data_flow_facts(
+            DataFlowFact.ROUTE_HEADERS_REMOVED, removed=[DataFlowFact.PRELOADED_ROUTE_UNCHECKED]
         )
         return PythonExpression(
             '"Route" in request.received.headers', BOOL_TYPE, COMPARISON_PRECEDENCE
@@ -276,24 +276,24 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         scope.add_report_note(f"{name} is not a header name, so nothing is removed", SEVERITY_MINOR)
         return FALSE_LITERAL
     is_added = name.lower() not in _removed_header_names(scope.script) or any(
-        scope.may_have_request_fact(STATE_HEADER_ADDED_PREFIX + item)
+        scope.may_data_flow_fact_hold(STATE_HEADER_ADDED_PREFIX + item)
         for item in ("*", name.lower())
     )
     if is_added or call is not scope.current_call_if_result_unused:
         return PythonExpression(
-            f"remove_received_headers({message}, {received}, [{code}])", BOOL_TYPE
+            f"remove_original_headers({message}, {received}, [{code}])", BOOL_TYPE
         )
     scope.emit_line(f"del {message}.headers[{code}]")
     return TRUE_LITERAL
 
 
-def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_add_diversion(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `add_diversion("user-busy")`; the URI defaults to the original Request-URI."""
     reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
     value = translate_interpolated_string(scope, f"<{uri}>;reason={reason}")
     scope.emit_line(f'request.headers.add("Diversion", {value.text})')
     if "diversion" in _removed_header_names(scope.script):
-        scope.add_request_facts(f"{STATE_HEADER_ADDED_PREFIX}diversion")
+        scope.update_data_flow_facts(f"{STATE_HEADER_ADDED_PREFIX}diversion")
     return TRUE_LITERAL
 
 
@@ -310,13 +310,13 @@ def _emit_from_to_change(
         return
     warn_if_change_affects_all_branches(scope, header.title())
     test = logical_and(build_out_of_dialog_condition(scope), test)
-    scope.emit_guarded(test, f"request.change_{header}({', '.join(arguments)})")
+    scope.emit_conditional_line(test, f"request.change_{header}({', '.join(arguments)})")
 
 
 def warn_if_change_affects_all_branches(scope: TranslationScope, part: str) -> None:
     """Report that a branch route changes a part of the request that parallel branches share."""
-    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_have_request_fact(
-        RequestFact.MULTIPLE_BRANCHES
+    if scope.routing_phase == ROUTING_PHASE_BRANCH and scope.may_data_flow_fact_hold(
+        DataFlowFact.MULTIPLE_BRANCHES
     ):
         scope.add_report_note(f"parallel branches all get the {part} of the last one")
 
@@ -328,7 +328,9 @@ def _build_python_for_display_name(code: PythonExpression) -> str:
     return str_literal(display_name(constant)).text
 
 
-def _convert_uac_replace_from_or_to(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_uac_replace_from_or_to(
+    scope: TranslationScope, call: FunctionCall
+) -> PythonExpression:
     """Translate `uac_replace_from(name, uri)` and `uac_replace_to(name, uri)`. An empty name
     removes the display name; an empty URI leaves the URI unchanged. In the request route, later
     calls of the function have no effect once one has changed the URI. OpenSIPS skips the call if
@@ -344,22 +346,22 @@ def _convert_uac_replace_from_or_to(scope: TranslationScope, call: Call) -> Pyth
             f"uri={translate_argument_to_str(scope, call, last).text}{' or None' * (uri[0] == '$')}"
         )
     is_first, is_once_only = TRUE_LITERAL, scope.routing_phase == ROUTING_PHASE_REQUEST
-    if is_once_only and scope.may_have_request_fact(call.name):
+    if is_once_only and scope.may_data_flow_fact_hold(call.name):
         is_first = negate_expression(scope.read_variable(call.name))
-    has_values = build_arguments_not_null_test(scope, call)
+    has_values = build_null_check_for_arguments(scope, call)
     _emit_from_to_change(scope, header, arguments, logical_and(is_first, has_values))
-    if is_once_only and scope.may_have_request_fact(f"{call.name} without URI"):
+    if is_once_only and scope.may_data_flow_fact_hold(f"{call.name} without URI"):
         scope.add_report_note("OpenSIPS 3.6 ignores this call after one for the display name")
     if is_once_only and uri:
         is_done = logical_or(has_values, negate_expression(is_first))
         scope.write_variable(call.name, TRUE_LITERAL if has_values == TRUE_LITERAL else is_done)
-        scope.add_request_facts(call.name)
+        scope.update_data_flow_facts(call.name)
     elif is_once_only and not (scope.is_kamailio or scope.script.is_before_opensips_3_1()):
-        scope.add_request_facts(f"{call.name} without URI")
+        scope.update_data_flow_facts(f"{call.name} without URI")
     return has_values
 
 
-def build_arguments_not_null_test(scope: TranslationScope, call: Call) -> PythonExpression:
+def build_null_check_for_arguments(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Return the test that no unquoted variable among an OpenSIPS function's arguments is NULL."""
     test = TRUE_LITERAL
     for argument in call.arguments:
@@ -376,7 +378,7 @@ def _convert_from_or_to_header_assignment(
     value = _build_python_for_display_name(code) if part == "name" else as_str(code).text
     header = "from" if variable.variable_class[0] == "f" else "to"
     if part in ("user", "host"):
-        part, value = "uri", f"with_uri_part(request.{header}_uri, {part}={value})"
+        part, value = "uri", f"replace_uri_user_or_host(request.{header}_uri, {part}={value})"
     elif part == "uri" and not str_literal_value(as_str(code)):
         value += " or None"
     _emit_from_to_change(scope, header, [f"{part}={value}"], TRUE_LITERAL)
@@ -385,7 +387,7 @@ def _convert_from_or_to_header_assignment(
 # -- the body -------------------------------------------------------------------------------------
 
 
-def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_has_body(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `has_body("application/sdp")` and similar tests. They also search the parts of a
     multipart body, except for Kamailio's `has_body()`.
     """
@@ -393,8 +395,8 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
         request_or_reply_variable_name(scope),
         argument_text(scope, call).lower(),
     )
-    received = python_for_received_message(scope)
-    scope.add_request_facts(STATE_SCRIPT_TESTED_FOR_BODY)
+    received = python_expression_for_received_message(scope)
+    scope.update_data_flow_facts(STATE_SCRIPT_TESTED_FOR_BODY)
     searches_parts = call.name != "has_body" or not scope.is_kamailio
     if call.name == "sdp_content" or (content_type == "application/sdp" and searches_parts):
         return PythonExpression(f"bool({message}.sdp)", BOOL_TYPE)
@@ -414,7 +416,7 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     return logical_and(has_body, PythonExpression(text, BOOL_TYPE))
 
 
-def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_set_body(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `set_body("text", "text/plain")` and `remove_body()`."""
     arguments = [
         translate_argument_to_str(scope, call, at).text
@@ -426,7 +428,7 @@ def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
     return TRUE_LITERAL
 
 
-def _convert_substitute(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_substitute(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `subst()`, `replace()` and similar, if they change only the body, or only headers
     that a policy can change.
     """
@@ -443,12 +445,14 @@ def _convert_substitute(scope: TranslationScope, call: Call) -> PythonExpression
         function, headers = "substitute_body", []
         warn_if_change_affects_all_branches(scope, "body")
     else:
-        function, headers = "substitute_lines", names[1].split("|") if names else ["Via"]
+        function, headers = "substitute_header_lines", names[1].split("|") if names else ["Via"]
         target += f", {quote_python_string(headers[0])}"
     is_limited = not any(map(_is_header_managed_by_sipherd, headers)) and "$" not in f"{headers}"
     is_limited &= not re.search(r"(?<!\\)\$[a-z(]", rule[1:].partition(rule[:1] or "/")[0])
     if not is_limited or not (
-        code := build_substitution(scope, PythonExpression(target, STR_TYPE), rule, function)
+        code := translate_sed_substitution(
+            scope, PythonExpression(target, STR_TYPE), rule, function
+        )
     ):
         return reject_script_function_call(
             scope, call, "edit the message in Python: request.headers, request.sdp"

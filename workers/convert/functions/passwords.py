@@ -7,8 +7,8 @@ from __future__ import annotations
 import re
 
 from workers.convert.functions.external_lookups import (
-    build_python_await_for_sql,
-    emit_push_sql_column_to_avp,
+    emit_sql_column_to_avp_assignment,
+    generate_sql_call_code,
 )
 from workers.convert.language.arguments import argument_text, translate_argument_to_str
 from workers.convert.language.scope import TranslationScope
@@ -25,13 +25,13 @@ from workers.convert.output.code import (
     as_str,
 )
 from workers.convert.output.layout import IfNode
-from workers.convert.script.grammar import Call, format_expression
+from workers.convert.script.grammar import FunctionCall, format_expression
 from workers.convert.script.tokens import parse_script_number
 from workers.convert.script.variable_syntax import parse_variable
 from workers.convert.tables.mappings import SEVERITY_SECURITY
 
 
-def realm_argument(scope: TranslationScope, call: Call) -> PythonExpression:
+def realm_argument(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate the realm argument of an authentication function. An empty realm means the From
     domain. The exception is a REGISTER challenged with 401, for which it means the To domain.
     """
@@ -47,7 +47,7 @@ def realm_argument(scope: TranslationScope, call: Call) -> PythonExpression:
     )
 
 
-def password_argument(scope: TranslationScope, call: Call) -> str | None:
+def password_argument(scope: TranslationScope, call: FunctionCall) -> str | None:
     """Return Python code for the `password` argument of `authorize()`, or None if the standard
     subscriber lookup is sufficient.
 
@@ -67,10 +67,10 @@ def password_argument(scope: TranslationScope, call: Call) -> str | None:
 
 
 def _build_password_code(value: PythonExpression, is_hash: bool) -> str:
-    return f"ha1_password({value.text})" if is_hash else as_str(value).text
+    return f"format_ha1_as_password({value.text})" if is_hash else as_str(value).text
 
 
-def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
+def _password_from_modparams(scope: TranslationScope, call: FunctionCall) -> str:
     """Return Python code for the password that `pv_www_authorize()` takes from the `password_spec`
     modparam. It applies only to the user named by `username_spec`.
     """
@@ -101,7 +101,7 @@ def _credential_column_by_avp(scope: TranslationScope) -> dict[str, str]:
     return column_by_avp
 
 
-def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
+def _query_subscriber(scope: TranslationScope, call: FunctionCall) -> str | None:
     """Emit the SQL query that the auth_db module would run, unless `authorize()` already runs the
     same query.
     """
@@ -128,14 +128,14 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
         rest += f" AND {domain} = :realm"
         values["realm"] = realm_argument(scope, call).text
     for column in secrets:
-        query = build_python_await_for_sql(f"SELECT {column} AS c0{rest} LIMIT 1", values)
+        query = generate_sql_call_code(f"SELECT {column} AS c0{rest} LIMIT 1", values)
         scope.emit_line(f"lookup_result = {query}")
     if len(secrets) > 1:
         *_, with_domain, without_domain = scope.emitted_nodes
         has_domain = PythonExpression('credentials_field(request, "domain")', STR_TYPE)
         scope.emitted_nodes[-2:] = [IfNode(has_domain, [with_domain], [without_domain])]
     for at, avp in enumerate(loaded, 1):
-        emit_push_sql_column_to_avp(
+        emit_sql_column_to_avp_assignment(
             scope, avp, at, "(None,)" if scope.is_kamailio else '(None, "")'
         )
     return _build_password_code(

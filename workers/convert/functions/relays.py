@@ -11,21 +11,21 @@ from workers.convert.functions.access import report_ignored_auth_failure
 from workers.convert.functions.destinations import (
     NO_NEW_TARGET_SINCE_RELAY_FACT,
     SCRIPT_CHECKS_FOR_NEW_TARGET,
-    emit_relay_option,
+    emit_code_to_set_relay_option,
 )
 from workers.convert.functions.dialogs import emit_cdr_fields
 from workers.convert.functions.media import (
-    emit_anchor_media_for_late_offer,
+    emit_media_anchoring_for_late_offer,
     handle_missing_route_headers,
 )
-from workers.convert.functions.messages import build_out_of_dialog_condition, set_script_wide_flag
+from workers.convert.functions.messages import build_out_of_dialog_condition, record_script_property
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
     argument_text,
     reject_script_function_call,
     translate_argument,
 )
-from workers.convert.language.flow_state import ACK_MASK, RequestFact
+from workers.convert.language.flow_state import ACK_MASK, DataFlowFact
 from workers.convert.language.matching import build_status_test, highest_matching_status
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
@@ -62,7 +62,7 @@ from workers.convert.output.code import (
     parse_expression,
 )
 from workers.convert.output.layout import IfNode
-from workers.convert.script.grammar import Call, IfStatement, format_expression
+from workers.convert.script.grammar import FunctionCall, IfStatement, format_expression
 from workers.convert.script.variable_syntax import ParsedVariable, parse_variable
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
@@ -102,13 +102,13 @@ _RELAY_KEYWORD_BY_TIMER_AVP_MODPARAM: Final = {
 }
 
 
-def _convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_relay(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
     if scope.routing_phase in (ROUTING_PHASE_REPLY, ROUTING_PHASE_BRANCH):
         return reject_script_function_call(
             scope, call, f"a {scope.routing_phase} route cannot relay"
         )
-    if call.name == "forward" and scope.may_have_request_fact(RequestFact.MULTIPLE_BRANCHES):
+    if call.name == "forward" and scope.may_data_flow_fact_hold(DataFlowFact.MULTIPLE_BRANCHES):
         scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
     next_hop = _translate_address_argument(scope, call)
     if next_hop is None:
@@ -122,7 +122,7 @@ def _convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     _emit_preloaded_route_removal(scope)
     _emit_timeout_avps(scope)
     emit_cdr_fields(scope)
-    emit_anchor_media_for_late_offer(scope)
+    emit_media_anchoring_for_late_offer(scope)
     armed = {
         kind: _record_entry_state_of_t_on_routes(scope, kind)
         for kind in _ARMED_ROUTE_KEY_BY_ROUTE_TYPE
@@ -140,17 +140,19 @@ def _convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         if is_allowed != TRUE_LITERAL:  # the relay changes what the test reads
             scope.emit_line(f"result = {is_allowed.text}")
             is_allowed = PythonExpression("result", BOOL_TYPE)
-        scope.emit_guarded(is_allowed, code)
+        scope.emit_conditional_line(is_allowed, code)
         scope.write_variable("relayed", TRUE_LITERAL)
-    is_awaited = armed["failure_route"] or scope.may_have_request_fact(RequestFact.GATEWAY_SELECTED)
-    scope.add_request_facts(
-        RequestFact.REQUEST_RELAYED,
+    is_awaited = armed["failure_route"] or scope.may_data_flow_fact_hold(
+        DataFlowFact.GATEWAY_SELECTED
+    )
+    scope.update_data_flow_facts(
+        DataFlowFact.REQUEST_RELAYED,
         NO_NEW_TARGET_SINCE_RELAY_FACT,
-        *[RequestFact.RELAY_RESULT_AWAITED] * is_awaited,
+        *[DataFlowFact.RELAY_RESULT_AWAITED] * is_awaited,
         removed=[
-            RequestFact.NOT_YET_REPLIED_OR_RELAYED,
-            RequestFact.URI_OR_NEXT_HOP_CHANGED,
-            RequestFact.MULTIPLE_BRANCHES,
+            DataFlowFact.NOT_YET_REPLIED_OR_RELAYED,
+            DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
+            DataFlowFact.MULTIPLE_BRANCHES,
             *_t_on_routes_cleared_by_relay(scope),
         ],
     )
@@ -161,12 +163,12 @@ def _record_ack_differences(scope: TranslationScope, next_hop: str) -> None:
     """Record whether the core would forward an ACK differently from this relay."""
     state = scope.flow_state.restricted_to_request_types(ACK_MASK)
     differences = (
-        RequestFact.OWN_ROUTE_UNCHECKED,
-        RequestFact.URI_OR_NEXT_HOP_CHANGED,
-        RequestFact.MESSAGE_EDITED,
+        DataFlowFact.OWN_ROUTE_UNCHECKED,
+        DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
+        DataFlowFact.MESSAGE_EDITED,
     )
     if state and (next_hop or any(map(state.request_types_with_fact, differences))):
-        set_script_wide_flag(scope, SCRIPT_HANDLES_ACKS_DIFFERENTLY)
+        record_script_property(scope, SCRIPT_HANDLES_ACKS_DIFFERENTLY)
 
 
 def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) -> str:
@@ -176,19 +178,20 @@ def _build_relay_call(scope: TranslationScope, has_routes: bool, next_hop: str) 
     """
     option = next_hop and f", next_hop={next_hop}"
     if scope.routing_phase == ROUTING_PHASE_FAILURE:
-        may_repeat = scope.is_kamailio and scope.may_have_request_fact(
+        may_repeat = scope.is_kamailio and scope.may_data_flow_fact_hold(
             NO_NEW_TARGET_SINCE_RELAY_FACT
         )
         if may_repeat:
-            set_script_wide_flag(scope, SCRIPT_CHECKS_FOR_NEW_TARGET)
-        return f"await relay_with_routes(request{option}{', needs_new_target=True' * may_repeat})"
+            record_script_property(scope, SCRIPT_CHECKS_FOR_NEW_TARGET)
+        option += ", needs_new_target=True" * may_repeat
+        return f"await relay_with_route_blocks(request{option})"
     if has_routes:
-        return f"await relay_with_routes(request{option})"
-    if scope.may_have_request_fact(RequestFact.GATEWAY_SELECTED):
+        return f"await relay_with_route_blocks(request{option})"
+    if scope.may_data_flow_fact_hold(DataFlowFact.GATEWAY_SELECTED):
         return f"await relay(request{option})"
-    has_options = scope.may_have_request_fact(RequestFact.NEXT_HOP_SET) or default_relay_options(
-        scope
-    )
+    has_options = scope.may_data_flow_fact_hold(
+        DataFlowFact.NEXT_HOP_SET
+    ) or relay_arguments_from_tm_modparams(scope)
     if has_options or (not next_hop and _may_maddr_bypass_host_check(scope)):
         return f"relay(request{option})"
     return f"request.relay({option[2:]})"
@@ -201,8 +204,8 @@ def _may_maddr_bypass_host_check(scope: TranslationScope) -> bool:
     script = scope.script
     is_checked = (
         script.patterns  # as in `uri =~ "@pbx"`
-        or script.reads("rd", "ru", "ruri", "od", "ou", with_logs=False)
-        or script.calls("is_uri_host_local")
+        or script.find_variable_reads("rd", "ru", "ruri", "od", "ou", include_log_statements=False)
+        or script.find_function_calls("is_uri_host_local")
     )
     return scope.is_kamailio and not scope.flow_state.in_dialog and bool(is_checked)
 
@@ -213,14 +216,14 @@ def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
 
     If the script never checks for preloaded routes, the policy rejects such requests instead.
     """
-    if SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE in scope.constants and scope.may_have_request_fact(
-        RequestFact.PRELOADED_ROUTE_UNCHECKED
+    if SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE in scope.constants and scope.may_data_flow_fact_hold(
+        DataFlowFact.PRELOADED_ROUTE_UNCHECKED
     ):
         test = build_out_of_dialog_condition(scope)
         if scope.is_variable_assigned("follows_route"):
             test = logical_and(test, negate_expression(scope.read_variable("follows_route")))
-        scope.emit_guarded(test, "request.remove_routes()")
-        scope.add_request_facts(removed=[RequestFact.PRELOADED_ROUTE_UNCHECKED])
+        scope.emit_conditional_line(test, "request.remove_routes()")
+        scope.update_data_flow_facts(removed=[DataFlowFact.PRELOADED_ROUTE_UNCHECKED])
 
 
 def _build_can_relay_again_condition(scope: TranslationScope) -> PythonExpression:
@@ -231,18 +234,18 @@ def _build_can_relay_again_condition(scope: TranslationScope) -> PythonExpressio
     """
     with_fact = scope.flow_state.request_types_with_fact
     relayed, changed = (
-        with_fact(RequestFact.REQUEST_RELAYED),
-        with_fact(RequestFact.URI_OR_NEXT_HOP_CHANGED),
+        with_fact(DataFlowFact.REQUEST_RELAYED),
+        with_fact(DataFlowFact.URI_OR_NEXT_HOP_CHANGED),
     )
     if not scope.is_kamailio or scope.routing_phase == ROUTING_PHASE_FAILURE or not relayed:
         return TRUE_LITERAL
-    if with_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED):  # this is the first relay on some paths
+    if with_fact(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED):  # this is the first relay on some paths
         if changed & relayed:
             scope.add_report_note("a request that is already relayed gets no further branch")
         return negate_expression(scope.read_variable("relayed"))
-    if not changed and with_fact(RequestFact.MULTIPLE_BRANCHES):
+    if not changed and with_fact(DataFlowFact.MULTIPLE_BRANCHES):
         scope.add_report_note("Kamailio relays only the new branches; here the first is repeated")
-    return TRUE_LITERAL if changed or with_fact(RequestFact.MULTIPLE_BRANCHES) else FALSE_LITERAL
+    return TRUE_LITERAL if changed or with_fact(DataFlowFact.MULTIPLE_BRANCHES) else FALSE_LITERAL
 
 
 def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool) -> None:
@@ -252,8 +255,8 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
     """
     path = scope.flow_state.restricted_to_request_types(~ACK_MASK)  # an ACK has no responses
     if scope.routing_phase == ROUTING_PHASE_REQUEST and path.reachable_request_types_mask & ~(
-        path.request_types_with_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
-        | path.request_types_with_fact(RequestFact.REQUEST_RELAYED)
+        path.request_types_with_fact(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED)
+        | path.request_types_with_fact(DataFlowFact.REQUEST_RELAYED)
     ):
         scope.add_report_note("sipherd does not relay a request that it has responded to")
     reply_routes = (*path.facts_with_prefix("onreply_route["), DEFAULT_ONREPLY_ROUTE_KEY)
@@ -272,7 +275,7 @@ def _ignores_failure_responses(node: object) -> bool:
     return getattr(node, "text", "").startswith("request.log(")
 
 
-def default_relay_options(scope: TranslationScope) -> dict[str, float]:
+def relay_arguments_from_tm_modparams(scope: TranslationScope) -> dict[str, float]:
     """Return the keyword arguments that `relay()` needs by default to match the script's tm module
     parameters `fr_timer` and `disable_6xx_block`.
     """
@@ -284,7 +287,7 @@ def default_relay_options(scope: TranslationScope) -> dict[str, float]:
     return options | ({"continue_on_6xx": True} if continues_on_6xx else {})
 
 
-def _translate_address_argument(scope: TranslationScope, call: Call) -> str | None:
+def _translate_address_argument(scope: TranslationScope, call: FunctionCall) -> str | None:
     """Return the code for the next hop in a call such as `forward("10.0.0.1", 5060)`.
 
     Return "" if the call has no address, and None if its arguments are not understood.
@@ -320,7 +323,7 @@ def _emit_timeout_avps(scope: TranslationScope) -> None:
             continue
         seconds = as_int(translate_variable(scope, avp)).text
         if option:
-            emit_relay_option(scope, option, seconds)
+            emit_code_to_set_relay_option(scope, option, seconds)
         else:
             scope.emit_line(f"set_dialog_timeout(request, {seconds})")
 
@@ -343,26 +346,26 @@ def _record_entry_state_of_t_on_routes(scope: TranslationScope, kind: str) -> bo
     effect.
     """
     removed = [
-        RequestFact.NOT_YET_REPLIED_OR_RELAYED,
-        RequestFact.RELAY_RESULT_AWAITED,
-        RequestFact.URI_OR_NEXT_HOP_CHANGED,
+        DataFlowFact.NOT_YET_REPLIED_OR_RELAYED,
+        DataFlowFact.RELAY_RESULT_AWAITED,
+        DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
         *_t_on_routes_cleared_by_relay(scope),
-        *[RequestFact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
+        *[DataFlowFact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
     ]
     has_effect = False
-    added = [RequestFact.REQUEST_RELAYED, NO_NEW_TARGET_SINCE_RELAY_FACT] * (
+    added = [DataFlowFact.REQUEST_RELAYED, NO_NEW_TARGET_SINCE_RELAY_FACT] * (
         kind == "failure_route"
     )
     state = scope.flow_state.with_facts(added, removed)
     for key in scope.flow_state.facts_with_prefix(f"{kind}["):
         # an ACK has no transaction, and so runs none of these routes
         if armed_for := scope.flow_state.request_types_with_fact(key) & ~ACK_MASK:
-            scope.store_state_at_route_call(key, state.restricted_to_request_types(armed_for))
-            has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
+            scope.store_entry_state_of_route(key, state.restricted_to_request_types(armed_for))
+            has_effect |= scope.use_route_if_not_empty(kind, key[len(kind) + 1 : -1])
     return has_effect
 
 
-def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_t_on_route(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `t_on_failure("X")`, `t_on_branch("X")` and `t_on_reply("X")`."""
     kind, name = _ROUTE_TYPE_BY_T_ON_FUNCTION[call.name], argument_text(scope, call)
     key = _ARMED_ROUTE_KEY_BY_ROUTE_TYPE[kind]
@@ -372,8 +375,8 @@ def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression
         )
     is_defined = bool(name) and (kind, name) in scope.route_blocks
     replaced = scope.flow_state.facts_with_prefix(f"{kind}[")
-    scope.add_request_facts(*[f"{kind}[{name}]"] * is_defined, removed=replaced)
-    if is_defined and scope.route_has_effect(kind, name):
+    scope.update_data_flow_facts(*[f"{kind}[{name}]"] * is_defined, removed=replaced)
+    if is_defined and scope.use_route_if_not_empty(kind, name):
         scope.get_variable_usage(key).value_types.add(kind)
         value = scope.function_name_by_route[kind, name]
     elif scope.is_variable_assigned(key):  # it replaces a route that does something
@@ -381,20 +384,20 @@ def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression
     else:
         return scope.skip_statement(f"{kind}[{name}] does nothing that sipherd needs")
     if scope.routing_phase == ROUTING_PHASE_BRANCH:
-        if scope.may_have_request_fact(RequestFact.MULTIPLE_BRANCHES):
+        if scope.may_data_flow_fact_hold(DataFlowFact.MULTIPLE_BRANCHES):
             scope.add_report_note(f"parallel branches all get the {kind} of the last one")
         if replaced and kind == "onreply_route" and not scope.is_kamailio:
             scope.add_report_note(f"this replaces {replaced[0]}, whereas OpenSIPS runs both")
-    elif not scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED) and (
+    elif not scope.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED) and (
         scope.routing_phase == ROUTING_PHASE_REQUEST
-        and scope.may_have_request_fact(RequestFact.REQUEST_RELAYED)
+        and scope.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED)
     ):
         scope.add_report_note(f"set the {kind} before the relay")
     scope.emit_line(f'request.values["{key}"] = {value}')
     return TRUE_LITERAL
 
 
-def _convert_new_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_new_transaction(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `t_newtran()`, which sipherd does not need. In Kamailio, failure routes do not see
     changes made to the target after this call. For a Kamailio INVITE that may reach a failure
     route, emit code that saves the current target.
@@ -403,12 +406,12 @@ def _convert_new_transaction(scope: TranslationScope, call: Call) -> PythonExpre
         scope.routing_phase == ROUTING_PHASE_REQUEST
         and "INVITE" in scope.flow_state.possible_sip_methods
     )
-    if scope.is_kamailio and is_call and scope.script.calls("t_on_failure"):
-        scope.emit_line("save_first_target(request)")
+    if scope.is_kamailio and is_call and scope.script.find_function_calls("t_on_failure"):
+        scope.emit_line("save_target_for_failure_route(request)")
     return scope.skip_statement("sipherd creates and ends transactions by itself")
 
 
-def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_t_is_set(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     name = _ARMED_ROUTE_KEY_BY_ROUTE_TYPE.get(argument_text(scope, call))
     statement = scope.statement
     if name is None:
@@ -424,7 +427,9 @@ def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
     return PythonExpression(f'"{name}" in request.values', BOOL_TYPE, COMPARISON_PRECEDENCE)
 
 
-def _convert_current_route_type_check(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_current_route_type_check(
+    scope: TranslationScope, call: FunctionCall
+) -> PythonExpression:
     """Translate `is_reply()`, `t_is_failure_route()` and similar into `True` or `False`. The result
     depends only on the type of the enclosing route block, which is known during conversion.
     """
@@ -434,14 +439,14 @@ def _convert_current_route_type_check(scope: TranslationScope, call: Call) -> Py
     return TRUE_LITERAL if scope.routing_phase in call.name else FALSE_LITERAL
 
 
-def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.routing_phase == ROUTING_PHASE_REPLY and scope.script.calls("forward"):
+def _convert_check_transaction(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
+    if scope.routing_phase == ROUTING_PHASE_REPLY and scope.script.find_function_calls("forward"):
         scope.add_report_note("this is always true, because forward() now has a transaction too")
     scope.skip_statement("a request that matches a transaction never reaches the policy")
     return FALSE_LITERAL if scope.routing_phase == ROUTING_PHASE_REQUEST else TRUE_LITERAL
 
 
-def _convert_response_status_test(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_response_status_test(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `t_check_status("486|408")` and the tests for a timeout."""
     context, name = scope.routing_phase, call.name
     if context not in (ROUTING_PHASE_REPLY, ROUTING_PHASE_FAILURE):
@@ -507,20 +512,20 @@ def _read_transaction_field(scope: TranslationScope, variable: ParsedVariable) -
     return scope.report_unsupported(f"$T({variable.argument})", reason)
 
 
-def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_t_set_fr(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `t_set_fr(ring_ms, response_ms)` and `t_reset_fr()` into the timeout options of the
     next relay. An argument of 0 leaves that timeout unchanged.
     """
     for at, option in enumerate(("timeout", "response_timeout")):
         if call.name == "t_reset_fr":
-            emit_relay_option(scope, option, "None")
+            emit_code_to_set_relay_option(scope, option, "None")
         elif argument_text(scope, call, at) not in ("", "0"):
             time = as_int(translate_argument(scope, call.arguments[at]))
             number = int_literal_value(time)
             seconds = (
                 f"{number / 1000:g}" if number else f"{time.as_parenthesized_operand(7)} / 1000"
             )
-            emit_relay_option(scope, option, seconds)
+            emit_code_to_set_relay_option(scope, option, seconds)
     return TRUE_LITERAL
 
 
@@ -529,15 +534,15 @@ def _convert_timeout_assignment(
 ) -> None:
     """Translate OpenSIPS' `$T_fr_inv_timeout = seconds` and `$T_fr_timeout = seconds`."""
     option = "timeout" if "inv" in variable.variable_class else "response_timeout"
-    emit_relay_option(scope, option, as_int(code).text)
+    emit_code_to_set_relay_option(scope, option, as_int(code).text)
 
 
-def _convert_disable_6xx(scope: TranslationScope, call: Call) -> PythonExpression:
-    emit_relay_option(scope, "continue_on_6xx", str(argument_text(scope, call) != "0"))
+def _convert_disable_6xx(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
+    emit_code_to_set_relay_option(scope, "continue_on_6xx", str(argument_text(scope, call) != "0"))
     return TRUE_LITERAL
 
 
-def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_serial_forking(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     scope.emit_line('request.values["is_serial"] = True')
     scope.add_report_note(
         "one relay() tries all contacts in the order of their q values, whatever they respond;"
@@ -546,7 +551,7 @@ def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpres
     return TRUE_LITERAL
 
 
-def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_next_contacts(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     scope.skip_statement("relay() tries all contacts in the order of their q values")
     if scope.routing_phase == ROUTING_PHASE_FAILURE:
         return FALSE_LITERAL
@@ -555,23 +560,23 @@ def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpress
     return TRUE_LITERAL
 
 
-def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_uac_auth(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     scope.add_report_note("relay to a gateway that has a username and a password in sipherd.toml")
     return FALSE_LITERAL
 
 
-def _convert_b2bua(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_b2bua(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `b2b_init_request("top hiding")` into B2BUA mode and a relay."""
     if argument_text(scope, call) != "top hiding":
         return reject_script_function_call(
             scope, call, "only the B2B scenario 'top hiding' is supported"
         )
     scope.emit_line("request.b2bua()")
-    scope.add_request_facts(removed=[RequestFact.NOT_RECORD_ROUTED])
-    return _convert_relay(scope, Call(call.name, []))
+    scope.update_data_flow_facts(removed=[DataFlowFact.NOT_RECORD_ROUTED])
+    return _convert_relay(scope, FunctionCall(call.name, []))
 
 
-def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_send_request(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `uac_req_send()`, which sends what the script has put into `$uac_req(...)`."""
     assignments = scope.script.assignments("uac_req")
     fields = {each.variable.argument for each in assignments} - {"all"}

@@ -9,7 +9,7 @@ from proxy.constants import reason_phrase
 from workers.convert.functions.access import (
     report_ignored_auth_failure,
     report_ignored_message_edits,
-    report_unauthenticated_save,
+    report_registration_without_authentication,
 )
 from workers.convert.functions.dialogs import build_registrar_save_call
 from workers.convert.functions.messages import translate_header_lines
@@ -20,7 +20,7 @@ from workers.convert.language.arguments import (
     translate_argument,
     translate_argument_to_str,
 )
-from workers.convert.language.flow_state import RequestFact
+from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
     ROUTING_PHASE_BRANCH,
@@ -44,13 +44,13 @@ from workers.convert.output.code import (
     str_literal_value,
 )
 from workers.convert.output.layout import IfNode, SimpleStatementNode
-from workers.convert.script.grammar import Call, format_expression
+from workers.convert.script.grammar import FunctionCall, format_expression
 from workers.convert.tables.mappings import SEVERITY_MINOR
 
 _PYTHON_TO_GET_ADDED_REPLY_HEADERS: Final = 'request.values.get("reply_headers", [])'
 
 
-def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_reply(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `sl_send_reply(404, "Not here")` and similar."""
     if scope.routing_phase in (ROUTING_PHASE_REPLY, ROUTING_PHASE_BRANCH):
         return reject_script_function_call(
@@ -62,16 +62,16 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_script_function_call(scope, call, "this is not a status code")
     if number == 100:
         is_other = negate_expression(build_method_test(scope, {"INVITE"}))
-        scope.emit_guarded(is_other, "request.reply(100)")
+        scope.emit_conditional_line(is_other, "request.reply(100)")
         return scope.skip_statement("sipherd sends 100 Trying to an INVITE by itself")
-    if scope.may_have_request_fact(RequestFact.AUTH_REJECTION_ALREADY_SENT):
+    if scope.may_data_flow_fact_hold(DataFlowFact.AUTH_REJECTION_ALREADY_SENT):
         text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
         scope.add_report_note(text, SEVERITY_MINOR)
-        scope.add_request_facts(removed=[RequestFact.AUTH_REJECTION_ALREADY_SENT])
-        if not scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED):
+        scope.update_data_flow_facts(removed=[DataFlowFact.AUTH_REJECTION_ALREADY_SENT])
+        if not scope.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED):
             return TRUE_LITERAL
-    if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.may_have_request_fact(
-        RequestFact.REQUEST_RELAYED
+    if scope.routing_phase == ROUTING_PHASE_REQUEST and scope.may_data_flow_fact_hold(
+        DataFlowFact.REQUEST_RELAYED
     ):
         text = "a response after the relay cancels it; the original let it continue"
         scope.add_report_note(text)
@@ -84,11 +84,11 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         arguments.append(reason.text)
     headers = (
         [_PYTHON_TO_GET_ADDED_REPLY_HEADERS]
-        if scope.may_have_request_fact(RequestFact.REPLY_HEADERS_ADDED)
+        if scope.may_data_flow_fact_hold(DataFlowFact.REPLY_HEADERS_ADDED)
         else []
     )
     if number is None or 300 <= number < 400:
-        headers.append(f"redirect_contacts(request, {status.text})")
+        headers.append(f"contact_header_for_3xx(request, {status.text})")
     arguments += [f"headers={' + '.join(headers)}"] if headers else []
     arguments += (
         [f"body={translate_argument_to_str(scope, call, 2).text}"]
@@ -97,11 +97,11 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     )
     scope.emit_line(f"request.reply({', '.join(arguments)})")
     if number and number >= 200:
-        scope.add_request_facts(removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED])
+        scope.update_data_flow_facts(removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL
 
 
-def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_options_reply(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `options_reply()`, which sends 200 to an OPTIONS whose Request-URI has no user
     part.
     """
@@ -110,34 +110,34 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
     test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)
     encoding = '"Accept-Encoding": "", ' * scope.is_kamailio
     headers = f'{{"Accept": "*/*", {encoding}"Accept-Language": "en"}}'
-    scope.emit_guarded(test, f"request.reply(200, headers={headers})")
+    scope.emit_conditional_line(test, f"request.reply(200, headers={headers})")
     return test
 
 
-def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_reply_error(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     if scope.routing_phase == ROUTING_PHASE_FAILURE:
         scope.emit_line("request.reply(487 if request.cancelled else 500)")
         return TRUE_LITERAL
-    needs_response = scope.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
+    needs_response = scope.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED)
     if scope.routing_phase != ROUTING_PHASE_REQUEST or not needs_response:
         return scope.skip_statement("relay() and save() send their own error responses")
     scope.emit_line("request.reply(500)")
-    scope.add_request_facts(removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED])
+    scope.update_data_flow_facts(removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL
 
 
-def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_append_to_reply(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `append_to_reply()`, which adds headers to all later local responses."""
     lines = translate_header_lines(scope, call)
     if isinstance(lines, PythonExpression):
         return lines
     pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({line})' for line in lines)}]"
     scope.emit_line(f'request.values.setdefault("reply_headers", []).extend({pairs})')
-    scope.add_request_facts(RequestFact.REPLY_HEADERS_ADDED)
+    scope.update_data_flow_facts(DataFlowFact.REPLY_HEADERS_ADDED)
     return TRUE_LITERAL
 
 
-def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_change_status(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     if scope.routing_phase != ROUTING_PHASE_REPLY:
         return reject_script_function_call(
             scope, call, "only an on_reply handler can change a response"
@@ -151,7 +151,7 @@ def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpress
     return TRUE_LITERAL
 
 
-def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_save(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `save("location")`, which also sends the response unless a flag disables that."""
     flags = argument_text(scope, call, 1)
     number = int(flags, 16) if re.fullmatch("(?:0x)?[0-9]+", flags) else 0
@@ -161,7 +161,7 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     if argument_text(scope, call) != "location" and scope.is_modparam_enabled("usrloc.db_mode"):
         text = "only the table location is read, so these phones must register again at the cutover"
         scope.add_report_note(text, SEVERITY_MINOR)
-    if len({each.arguments for each in scope.script.calls("save")}) > 1:
+    if len({each.arguments for each in scope.script.find_function_calls("save")}) > 1:
         text = "sipherd has one location table, and one set of [registrar] options for all calls"
         scope.add_report_note(text)
     limit = re.search(r"(?:c|max-contacts=)([1-9]\d*)", flags)
@@ -175,24 +175,24 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.constants["[registrar] path_mode"] = f'"{mode}"'
     report_ignored_message_edits(scope, call)
     report_ignored_auth_failure(scope)
-    report_unauthenticated_save(scope)
+    report_registration_without_authentication(scope)
     code = build_registrar_save_call(scope)
     if not is_silent:
-        scope.add_request_facts(removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED])
+        scope.update_data_flow_facts(removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED])
         return code
     if code.text != "request.save()":
         scope.add_report_note("without a response, save() stores no branch flag but the NAT flag")
     return PythonExpression("request.save(respond=False)", BOOL_TYPE)
 
 
-def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_handle_subscribe(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     text = "handle_subscribe(): sipherd serves BLF only, and rejects other events with 489"
     scope.add_report_note(text, SEVERITY_MINOR)
     is_other = PythonExpression(
         "not await request.accept_subscription()", BOOL_TYPE, NOT_PRECEDENCE
     )
     scope.emitted_nodes.append(IfNode(is_other, [SimpleStatementNode("request.reply(489)")], []))
-    scope.add_request_facts(removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED])
+    scope.update_data_flow_facts(removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED])
     return TRUE_LITERAL
 
 

@@ -10,10 +10,16 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from workers.convert.language.lost_actions import called_functions
 from workers.convert.language.scope import TranslationScope
+from workers.convert.language.unconverted_actions import called_functions
 from workers.convert.runtime.messages import split_rtpengine_flags
-from workers.convert.script.grammar import BinaryOperation, Call, Expression, IfStatement, Statement
+from workers.convert.script.grammar import (
+    BinaryOperation,
+    Expression,
+    FunctionCall,
+    IfStatement,
+    Statement,
+)
 from workers.convert.script.index import ScriptIndex, expression_text
 from workers.convert.script.variable_syntax import parse_variable, split_format_string
 
@@ -36,7 +42,7 @@ _MAX_NESTED_VARIABLES: Final = 2
 _ValuesByVariable = dict[tuple[str, str], set[str]]
 
 
-def possible_relay_options(scope: TranslationScope, flags: str) -> list[dict[str, Any]]:
+def translate_rtpengine_flags(scope: TranslationScope, flags: str) -> list[dict[str, Any]]:
     """Return the distinct arguments of `anchor_media()` that the flags of the current statement can
     give, and report the flags that are not converted. A variable whose value is unknown gives the
     key "unknown".
@@ -58,7 +64,7 @@ def _flags_with_effect(
 ) -> list[str]:
     """Return those of `flags` that ask for more than `anchor_media(**options)` does."""
     profiles = [options.get("callee", "")]
-    if profiles == [""] and scope.script.loads("websocket", "proto_ws", "proto_wss"):
+    if profiles == [""] and scope.script.loads_any_module("websocket", "proto_ws", "proto_wss"):
         profiles.append("webrtc")  # between two browsers, the offer's profile is kept
     implied = [_IMPLIED_FLAGS_REGEX]
     implied += [] if "record" in options else [_IMPLIED_WITHOUT_RECORDING_REGEX]
@@ -139,8 +145,12 @@ def _may_be_true(script: ScriptIndex, condition: Expression) -> bool:
     """Return False if a condition requires a flag that the script never sets."""
     if isinstance(condition, BinaryOperation) and condition.operator == "&&":
         return _may_be_true(script, condition.left) and _may_be_true(script, condition.right)
-    if isinstance(condition, Call) and condition.name == "isflagset" and condition.arguments:
-        flags = {call.constant() for call in script.calls("setflag")}
+    if (
+        isinstance(condition, FunctionCall)
+        and condition.name == "isflagset"
+        and condition.arguments
+    ):
+        flags = {call.constant_argument() for call in script.find_function_calls("setflag")}
         name = expression_text(condition.arguments[0], script.defines)
         return bool(flags & {name, None} or "$" in name or script.assignments("mf", "mF"))
     return True

@@ -111,28 +111,28 @@ def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> Pytho
     if entry.default_value_code == "0":
         return PythonExpression(f"{entry.table}.increment({entry.key}, {by}{expiry})", INT_TYPE)
     arguments = f"{entry.table}, {entry.key}, {by}, {entry.default_value_code or None}{expiry}"
-    return PythonExpression(f"add_to_table_entry({arguments})", ANY_TYPE)
+    return PythonExpression(f"increment_table_entry({arguments})", ANY_TYPE)
 
 
-def write_table_entry(
-    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
+def translate_shared_table_assignment(
+    scope: TranslationScope, variable: ParsedVariable, value_code: PythonExpression
 ) -> None:
     """Translate an assignment to `$sht()`, `$shv()` or `$shtex()`; null removes the entry."""
     entry = _translate_table_entry(scope, variable)
-    if entry is None or is_unsupported(code):
-        scope.emit_side_effects(code if entry else _report_undefined_table(scope, variable))
+    if entry is None or is_unsupported(value_code):
+        scope.emit_side_effects(value_code if entry else _report_undefined_table(scope, variable))
         return
-    code = as_int(code) if code.kind == BOOL_TYPE else code
+    value_code = as_int(value_code) if value_code.kind == BOOL_TYPE else value_code
     if variable.variable_class == "shtex" and not entry.expiry_s:
         scope.skip_statement("Kamailio ignores it for a table without autoexpire")
     elif variable.variable_class == "shtex":
-        value, seconds = f"{entry.table}.get({entry.key})", as_int(code).text
+        value, seconds = f"{entry.table}.get({entry.key})", as_int(value_code).text
         scope.emit_line(f"set_table_entry({entry.table}, {entry.key}, {value}, {seconds})")
-    elif code.kind == NONE_TYPE:
+    elif value_code.kind == NONE_TYPE:
         scope.emit_line(f"{entry.table}.remove({entry.key})")
-    elif code.kind in NULLABLE_TYPES:
-        scope.emit_line(f"set_table_entry({entry.table}, {entry.key}, {code.text})")
+    elif value_code.kind in NULLABLE_TYPES:
+        scope.emit_line(f"set_table_entry({entry.table}, {entry.key}, {value_code.text})")
     else:
-        scope.emit_line(f"{entry.table}.set({entry.key}, {code.text})")
-    if entry.expiry_s and not entry.is_expiry_reset_on_write and code.kind != NONE_TYPE:
+        scope.emit_line(f"{entry.table}.set({entry.key}, {value_code.text})")
+    if entry.expiry_s and not entry.is_expiry_reset_on_write and value_code.kind != NONE_TYPE:
         scope.add_report_note("updateexpire=0: here, an assignment restarts the expiry")

@@ -19,20 +19,27 @@ from workers.convert.language.arguments import (
     literal_text,
     translate_argument,
 )
-from workers.convert.language.assignments import emit_lookup_with_outputs, emit_variable_assignment
+from workers.convert.language.assignments import (
+    emit_lookup_and_assign_results,
+    emit_variable_assignment,
+)
 from workers.convert.language.comparisons import build_null_test
-from workers.convert.language.flow_state import IN_DIALOG_REQUESTS_MASK, RequestFact
+from workers.convert.language.flow_state import IN_DIALOG_REQUESTS_MASK, DataFlowFact
 from workers.convert.language.matching import translate_pattern, validated_regex_literal
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
     ROUTING_PHASE_REQUEST,
     TranslationScope,
 )
-from workers.convert.language.script_variables import avp_stack, build_json_field, sql_result_key
-from workers.convert.language.transformations import build_substitution
+from workers.convert.language.script_variables import (
+    build_avp_list_expression,
+    generate_json_lookup_code,
+    sql_result_key,
+)
+from workers.convert.language.transformations import translate_sed_substitution
 from workers.convert.language.variable_reads import (
     MSG_APPLY_CHANGES_USED_MARKER,
-    python_for_received_message,
+    python_expression_for_received_message,
 )
 from workers.convert.language.variables import translate_interpolated_string, translate_variable
 from workers.convert.output.code import (
@@ -54,7 +61,7 @@ from workers.convert.output.code import (
     str_literal_value,
 )
 from workers.convert.runtime.values import parse_network
-from workers.convert.script.grammar import Call, Literal, format_expression
+from workers.convert.script.grammar import FunctionCall, Literal, format_expression
 from workers.convert.script.variable_syntax import parse_variable
 from workers.convert.tables.mappings import SEVERITY_SECURITY
 
@@ -69,16 +76,18 @@ _STRING_TEST_TEMPLATES: Final = {
     "is_tel_number": r're.fullmatch(r"(\+[1-9]|[0-9])[0-9]*", {0})',
     "is_e164": r're.fullmatch(r"\+[0-9]{{2,15}}", {0})',
     "is_uri_user_e164": r're.match(r"[^:]*:\+[0-9]{{2,15}}@", {0})',
-    "is_ip": 'is_within({0}, "0.0.0.0/0", "::/0")',
-    "is_pure_ip": '(is_within({0}, "0.0.0.0/0", "::/0") and "[" not in {0})',
-    "is_ipv4": 'is_within({0}, "0.0.0.0/0")',
-    "is_ipv6": '(is_within({0}, "::/0") and "[" not in {0})',
-    "is_ip_rfc1918": 'is_within({0}, "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16")',
-    "is_in_subnet": 'is_within({0}, *{1}.split(","))',
+    "is_ip": 'is_ip_in_networks({0}, "0.0.0.0/0", "::/0")',
+    "is_pure_ip": '(is_ip_in_networks({0}, "0.0.0.0/0", "::/0") and "[" not in {0})',
+    "is_ipv4": 'is_ip_in_networks({0}, "0.0.0.0/0")',
+    "is_ipv6": '(is_ip_in_networks({0}, "::/0") and "[" not in {0})',
+    "is_ip_rfc1918": 'is_ip_in_networks({0}, "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16")',
+    "is_in_subnet": 'is_ip_in_networks({0}, *{1}.split(","))',
 }
 
 
-def _translate_string_arguments(scope: TranslationScope, call: Call) -> list[PythonExpression]:
+def _translate_string_arguments(
+    scope: TranslationScope, call: FunctionCall
+) -> list[PythonExpression]:
     """Translate a call's arguments into string expressions. A null variable becomes "<null>" if it
     is embedded in a quoted string, and "" if it is the argument itself.
     """
@@ -90,13 +99,13 @@ def _translate_string_arguments(scope: TranslationScope, call: Call) -> list[Pyt
     ]
 
 
-def _report_unsupported_arguments(scope: TranslationScope, call: Call) -> PythonExpression:
+def _report_unsupported_arguments(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     return scope.report_unsupported(
         format_expression(call), "unsupported arguments", SEVERITY_SECURITY
     )
 
 
-def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_string_test(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate a script function that tests strings, such as `starts_with()` or `ends_with()`."""
     template = _STRING_TEST_TEMPLATES[call.name]
     expressions = _translate_string_arguments(scope, call)
@@ -112,16 +121,16 @@ def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpressio
     )
 
 
-def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_operator(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate Kamailio's operators `strlen()`, `strempty()` and `selval()`."""
     if call.name == "selval":
         test = scope.translate_as_condition(call.arguments[0])
-        yes, no = (scope.translate_as_value(call.arguments[at]) for at in (1, 2))
+        yes, no = (scope.translate_value_expression(call.arguments[at]) for at in (1, 2))
         texts = (f'if_null({expression.text}, "")' for expression in (yes, no))
         return PythonExpression(
             f"({next(texts)} if {test.text} else {next(texts)})", STR_OR_INT_TYPE
         )
-    text = as_str(scope.translate_as_value(call.arguments[0]))
+    text = as_str(scope.translate_value_expression(call.arguments[0]))
     if call.name == "strlen":
         return PythonExpression(f"len({text.text})", INT_TYPE)
     if (constant := str_literal_value(text)) is not None:
@@ -129,30 +138,34 @@ def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
     return negate_expression(text)
 
 
-def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_search(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `search()` and `search_body()`. In their regular expressions, `^` and `$` match at
     the start and end of every line.
     """
-    pattern = translate_pattern(scope, scope.translate_as_value(call.arguments[0]), by_line=True)
-    message = python_for_received_message(scope)
+    pattern = translate_pattern(
+        scope, scope.translate_value_expression(call.arguments[0]), by_line=True
+    )
+    message = python_expression_for_received_message(scope)
     text = f"{message}.text" if call.name == "search" else f"decode({message}.body)"
     code = PythonExpression(f"matches({text}, {pattern.text}, re.I | re.M)", BOOL_TYPE)
     return pattern if is_unsupported(pattern) else code
 
 
-def _convert_search_hf(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_search_hf(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `search_hf(name, pattern, flags)` for the first, the last or all header lines."""
     name, flags = argument_text(scope, call), argument_text(scope, call, 2)
     if not re.fullmatch(r"[\w.-]+", name) or "$" in flags:
         return _report_unsupported_arguments(scope, call)
-    pattern = translate_pattern(scope, scope.translate_as_value(call.arguments[1]), by_line=True)
-    lines = f'{python_for_received_message(scope)}.headers.get_all("{name}")'
+    pattern = translate_pattern(
+        scope, scope.translate_value_expression(call.arguments[1]), by_line=True
+    )
+    lines = f'{python_expression_for_received_message(scope)}.headers.get_all("{name}")'
     lines += {"f": "[:1]", "l": "[-1:]"}.get(flags[:1], "")
     code = f"any(matches(text, {pattern.text}, re.I | re.M) for text in {lines})"
     return pattern if is_unsupported(pattern) else PythonExpression(code, BOOL_TYPE)
 
 
-def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_pcre_match(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `pcre_match(text, pattern)` with the flags that the regex module's options set."""
     text = _translate_string_arguments(scope, call)[0]
     pattern = as_str(translate_argument(scope, call.arguments[1]))
@@ -169,7 +182,7 @@ def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression
     )
 
 
-def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_is_present_hf(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `is_present_hf("Name")`. It tests the headers of the message as it was received,
     without the script's changes.
     """
@@ -179,11 +192,11 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpress
     ):
         return _report_unsupported_arguments(scope, call)
     return binary_operation(
-        name, "in", PythonExpression(f"{python_for_received_message(scope)}.headers")
+        name, "in", PythonExpression(f"{python_expression_for_received_message(scope)}.headers")
     )
 
 
-def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_apply_changes(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `msg_apply_changes()`. After this call, the script's reads of the request see the
     changes made so far, instead of the request as it was received.
     """
@@ -194,7 +207,7 @@ def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpress
     if scope.routing_phase != ROUTING_PHASE_REQUEST:
         scope.skip_statement("msg_apply_changes() fails in a failure or branch route")
         return FALSE_LITERAL
-    unrouted = scope.flow_state.request_types_with_fact(RequestFact.NOT_RECORD_ROUTED)
+    unrouted = scope.flow_state.request_types_with_fact(DataFlowFact.NOT_RECORD_ROUTED)
     if scope.flow_state.restricted_to_request_types(~unrouted & ~IN_DIALOG_REQUESTS_MASK):
         scope.add_report_note(
             "msg_apply_changes() fails in Kamailio after record_route(), not here"
@@ -207,14 +220,14 @@ def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpress
 # -- variables ------------------------------------------------------------------------------------
 
 
-def _avp_argument(scope: TranslationScope, call: Call, index: int = 0) -> tuple[str, str]:
+def _avp_argument(scope: TranslationScope, call: FunctionCall, index: int = 0) -> tuple[str, str]:
     """Split an argument of avpops, such as "$avp(name)/g", into the variable and its flags."""
     match = re.fullmatch(r"(.*?)(?:/(\w+))?", argument_text(scope, call, index), re.S)
     assert match is not None
     return match[1] if match[1].startswith("$") else f"$avp({match[1]})", (match[2] or "").lower()
 
 
-def _convert_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_is_set(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `is_avp_set("$avp(name)/flag")` and `pv_isset()`."""
     variable, flags = _avp_argument(scope, call)
     code = translate_variable(scope, variable)
@@ -228,7 +241,7 @@ def _convert_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
     )
 
 
-def _convert_unset(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_unset(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `avp_delete("$avp(name)/g")` and `pv_unset()`."""
     variable, flags = _avp_argument(scope, call)
     parsed = parse_variable(variable)
@@ -237,30 +250,32 @@ def _convert_unset(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name == "pv_unset":
         emit_variable_assignment(scope, variable, NONE_LITERAL)
         return TRUE_LITERAL
-    stack = avp_stack(scope, parsed)
+    stack = build_avp_list_expression(scope, parsed)
     return PythonExpression(f"delete_avp({stack}, every={bool(flags)})", BOOL_TYPE)
 
 
-def _convert_avp_subst(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_avp_subst(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate Kamailio's `avp_subst("$avp(name)", "/pattern/replacement/")`."""
     variable = argument_text(scope, call)
     if scope.is_kamailio and re.fullmatch(r"\$avp\([\w:-]+\)", variable):
         translate_variable(scope, variable)  # reports an AVP that only a module sets
-        stack = PythonExpression(avp_stack(scope, parse_variable(variable)), STR_TYPE)
+        stack = PythonExpression(
+            build_avp_list_expression(scope, parse_variable(variable)), STR_TYPE
+        )
         rule = argument_text(scope, call, 1)
-        if code := build_substitution(scope, stack, rule, "change_avp"):
+        if code := translate_sed_substitution(scope, stack, rule, "substitute_in_avp"):
             return PythonExpression(code.text, BOOL_TYPE)
     return scope.report_unsupported(format_expression(call), "use re.sub()", SEVERITY_SECURITY)
 
 
-def _convert_printf(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_printf(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `pv_printf("$var(x)", "text $rU")` and `avp_printf()`."""
     text = translate_interpolated_string(scope, argument_text(scope, call, 1))
     emit_variable_assignment(scope, argument_text(scope, call), text)
     return TRUE_LITERAL
 
 
-def _convert_dialog_value(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_dialog_value(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `store_dlg_value(name, value)` and `fetch_dlg_value(name, variable)`."""
     name = as_str(translate_argument(scope, call.arguments[0])).text
     if call.name == "store_dlg_value":
@@ -279,10 +294,10 @@ def _emit_assignment_unless_null(
     Return the expression that is true if it was assigned.
     """
     value = PythonExpression(f"{function}(found[0])", STR_TYPE if function == "str" else INT_TYPE)
-    return emit_lookup_with_outputs(scope, f"non_null({code})", {target: value})
+    return emit_lookup_and_assign_results(scope, f"to_list_unless_none({code})", {target: value})
 
 
-def _convert_json_get(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_json_get(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `jansson_get(path, json, variable)` and `json_get_string(json, key, variable)`."""
     target = argument_text(scope, call, 2)
     if call.name.startswith("jansson"):
@@ -291,21 +306,20 @@ def _convert_json_get(scope: TranslationScope, call: Call) -> PythonExpression:
         path = argument_text(scope, call, at)
         if "$" in re.sub(r"\[[^\]]*\]", "", path):
             return scope.report_unsupported(format_expression(call), "the path has a variable")
-        code = build_json_field(scope, document, path, ".")
+        code = generate_json_lookup_code(scope, document, path, ".")
         value = PythonExpression("found[0]", ANY_TYPE)
     else:
         document, key = (
             translate_interpolated_string(scope, argument_text(scope, call, at)) for at in (0, 1)
         )
         is_quoted = call.name == "json_get_field"
-        code = (
-            f"non_null(item_or_none(json_field({document.text}, {key.text}, quoted={is_quoted})))"
-        )
+        code = f"read_json_path({document.text}, {key.text}, quoted={is_quoted})"
+        code = f"to_list_unless_none(item_or_none({code}))"
         value = PythonExpression("found[0]", STR_TYPE)
-    return emit_lookup_with_outputs(scope, code, {target: value})
+    return emit_lookup_and_assign_results(scope, code, {target: value})
 
 
-def _convert_free_result(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_free_result(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `sql_result_free(name)`."""
     scope.emit_line(f"request.values.pop({sql_result_key(argument_text(scope, call))}, None)")
     return TRUE_LITERAL
@@ -314,26 +328,26 @@ def _convert_free_result(scope: TranslationScope, call: Call) -> PythonExpressio
 # -- tables ---------------------------------------------------------------------------------------
 
 
-def _convert_sht_rm(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_sht_rm(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `sht_rm("table", "key")`."""
     entry = f"$sht({argument_text(scope, call)}=>{argument_text(scope, call, 1)})"
     emit_variable_assignment(scope, entry, NONE_LITERAL)
     return TRUE_LITERAL
 
 
-def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_cache_call(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `cache_store("local", "key", "value", 60)` and the other cache functions."""
     engine = argument_text(scope, call)
     if not re.fullmatch(r"local(?::\w+)?", engine):
         reason = "an external cache that other programs may share"
         return scope.report_unsupported(format_expression(call), reason)
     table = declare_shared_table(scope, engine, 0)
-    key = _translate_string_arguments(scope, Call("", call.arguments[1:2]))[0].text
+    key = _translate_string_arguments(scope, FunctionCall("", call.arguments[1:2]))[0].text
     if call.name == "cache_remove":
         scope.emit_line(f"{table}.remove({key})")
         return TRUE_LITERAL
     if call.name.endswith("fetch"):
-        function = "str" if call.name == "cache_fetch" else "number_of"
+        function = "str" if call.name == "cache_fetch" else "to_int_or_zero"
         expression = _emit_assignment_unless_null(
             scope, f"{table}.get({key})", argument_text(scope, call, 2), function
         )
@@ -344,7 +358,7 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
         as_int(translate_argument(scope, call.arguments[3])).text if call.arguments[3:] else "0"
     )
     if call.name == "cache_store":  # a number is stored as one, so that cache_add() can count on
-        scope.emit_line(f"{table}.set({key}, cache_value({as_str(value).text}), {seconds})")
+        scope.emit_line(f"{table}.set({key}, to_int_if_numeric({as_str(value).text}), {seconds})")
         return TRUE_LITERAL
     step = (
         f"-{as_int(value).as_parenthesized_operand(ATOM_PRECEDENCE)}"
@@ -391,7 +405,7 @@ _SCRIPT_FUNCTIONS_PER_TRANSLATOR: Final[list[tuple[ScriptFunctionTranslator, str
 def _limit_argument_count(
     handler: ScriptFunctionTranslator, maximum: int
 ) -> ScriptFunctionTranslator:
-    def convert(scope: TranslationScope, call: Call) -> PythonExpression:
+    def convert(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
         return (_report_unsupported_arguments if len(call.arguments) > maximum else handler)(
             scope, call
         )

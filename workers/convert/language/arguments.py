@@ -10,8 +10,8 @@ from workers.convert.language.scope import ROUTING_PHASE_REPLY, TranslationScope
 from workers.convert.language.variables import translate_format_string
 from workers.convert.output.code import PythonExpression, as_str, str_literal_value
 from workers.convert.script.grammar import (
-    Call,
     Expression,
+    FunctionCall,
     Literal,
     Variable,
     format_expression,
@@ -20,13 +20,13 @@ from workers.convert.script.index import expression_text
 from workers.convert.script.tokens import STRING_TOKEN
 from workers.convert.tables.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
 
-ScriptFunctionTranslator = Callable[[TranslationScope, Call], PythonExpression]
+ScriptFunctionTranslator = Callable[[TranslationScope, FunctionCall], PythonExpression]
 _ANY_ARGUMENT_PATTERN: Final = "*"
 
 
 def check_arguments(
     scope: TranslationScope,
-    call: Call,
+    call: FunctionCall,
     supported_patterns: Sequence[str],
     severity: str = SEVERITY_ROUTING,
 ) -> PythonExpression | None:
@@ -49,7 +49,7 @@ def check_arguments(
 
 
 def reject_script_function_call(
-    scope: TranslationScope, call: Call, reason: str, severity: str = SEVERITY_ROUTING
+    scope: TranslationScope, call: FunctionCall, reason: str, severity: str = SEVERITY_ROUTING
 ) -> PythonExpression:
     """Report a script function call as unsupported, and return code that fails the request with
     500.
@@ -58,7 +58,7 @@ def reject_script_function_call(
 
 
 def translate_argument_to_str(
-    scope: TranslationScope, call: Call, index: int = 0
+    scope: TranslationScope, call: FunctionCall, index: int = 0
 ) -> PythonExpression:
     """Translate argument number `index` of a script function call into a Python expression of type
     str.
@@ -73,7 +73,7 @@ def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpr
     """
     if isinstance(value, Literal) and value.kind == STRING_TOKEN:
         return translate_format_string(scope, literal_text(scope, value))
-    code = scope.translate_as_value(value)
+    code = scope.translate_value_expression(value)
     # such as NAME + ": $rU"
     text = None if isinstance(value, Variable) else str_literal_value(code)
     return code if text is None else translate_format_string(scope, text)
@@ -87,7 +87,7 @@ def literal_text(scope: TranslationScope, value: Expression) -> str:
     return expression_text(value, scope.defines)
 
 
-def argument_text(scope: TranslationScope, call: Call, index: int = 0) -> str:
+def argument_text(scope: TranslationScope, call: FunctionCall, index: int = 0) -> str:
     """Return argument number `index` of a script function call as text, or "" if omitted."""
     return literal_text(scope, call.arguments[index]) if len(call.arguments) > index else ""
 

@@ -10,14 +10,17 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from workers.convert.functions.shared_tables import write_table_entry
+from workers.convert.functions.shared_tables import translate_shared_table_assignment
 from workers.convert.language.comparisons import (
     COMPARISON_OPERATORS,
     OPERATORS_WITH_CALL_SYNTAX,
     build_null_test,
 )
 from workers.convert.language.scope import TranslationScope
-from workers.convert.language.script_variables import modparam_using_variable, write_script_variable
+from workers.convert.language.script_variables import (
+    emit_script_variable_assignment,
+    find_modparam_that_refers_to,
+)
 from workers.convert.language.variables import (
     SCRIPT_VARIABLE_CLASSES,
     resolved_variable_name,
@@ -39,8 +42,8 @@ from workers.convert.output.layout import IfNode
 from workers.convert.script.grammar import (
     AssignStatement,
     BinaryOperation,
-    Call,
     Expression,
+    FunctionCall,
     Variable,
     format_expression,
     walk_expression,
@@ -62,12 +65,15 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         value = BinaryOperation(statement.operator[0], statement.target, value)
     if not scope.is_kamailio and any(map(_compares_calculation, walk_expression(value))):
         scope.add_report_note("in an assignment, OpenSIPS compares before it calculates")
-    if isinstance(value, Call) and value.name not in (*OPERATORS_WITH_CALL_SYNTAX, "strempty"):
+    if isinstance(value, FunctionCall) and value.name not in (
+        *OPERATORS_WITH_CALL_SYNTAX,
+        "strempty",
+    ):
         code = scope.translate_return_code(value)
     else:
-        code = scope.translate_as_value(value)
+        code = scope.translate_value_expression(value)
     setting = (
-        modparam_using_variable(scope, variable)
+        find_modparam_that_refers_to(scope, variable)
         if variable.variable_class in SCRIPT_VARIABLE_CLASSES
         else ""
     )
@@ -95,9 +101,9 @@ def _build_json_with_member(
     name = resolved_variable_name(scope, parse_variable(variable))
     if name not in scope.current_function.assigned_variables:
         scope.add_report_note(f"{variable} does not keep the value of an earlier request")
-    document, keys = scope.translate_as_value(Variable(variable)), path.replace("/", '", "')
+    document, keys = scope.translate_value_expression(Variable(variable)), path.replace("/", '", "')
     member = as_int(value) if value.kind == BOOL_TYPE else value
-    return PythonExpression(f'with_json_member({document.text}, {member.text}, "{keys}")', ANY_TYPE)
+    return PythonExpression(f'set_json_path({document.text}, {member.text}, "{keys}")', ANY_TYPE)
 
 
 def _compares_calculation(value: Expression) -> bool:
@@ -125,7 +131,7 @@ def _build_operand_not_null_test(
         is_sum or is_compound or value.operator in "-*/%&|^"
     ):
         return TRUE_LITERAL
-    left = scope.translate_as_value(value.left)
+    left = scope.translate_value_expression(value.left)
     return negate_expression(build_null_test(left)) if left.kind in NULLABLE_TYPES else TRUE_LITERAL
 
 
@@ -140,7 +146,7 @@ def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonE
     )
     is_variable = target.startswith("$") and not variable.transformations
     if is_variable and variable.variable_class in SCRIPT_VARIABLE_CLASSES:
-        write_script_variable(scope, target, variable, code)
+        emit_script_variable_assignment(scope, target, variable, code)
     elif is_variable and assigner:
         assigner(scope, variable, code)
     else:
@@ -149,34 +155,36 @@ def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonE
         )
 
 
-def emit_lookup_with_outputs(
-    scope: TranslationScope, lookup_code: str, outputs: dict[str, PythonExpression]
+def emit_lookup_and_assign_results(
+    scope: TranslationScope, lookup_code: str, values_by_variable: dict[str, PythonExpression]
 ) -> PythonExpression:
     """Emit code for a script function that looks something up and fills output variables.
 
-    The code is `found = <lookup_code>`, followed by the assignments in `outputs` (script variable
-    to value), which run only if the lookup succeeds. Return the expression `found`.
+    The code is `found = <lookup_code>`, followed by the assignments in `values_by_variable` (script
+    variable to value), which run only if the lookup succeeds. Return the expression `found`.
     """
     scope.emit_line(f"found = {lookup_code}")
-    emit_conditional_assignments(scope, PythonExpression("found"), outputs)
+    emit_conditional_assignments(scope, PythonExpression("found"), values_by_variable)
     return PythonExpression("found", BOOL_TYPE)
 
 
 def emit_conditional_assignments(
-    scope: TranslationScope, test: PythonExpression, outputs: dict[str, PythonExpression]
+    scope: TranslationScope,
+    condition: PythonExpression,
+    values_by_variable: dict[str, PythonExpression],
 ) -> None:
-    """Emit assignments that run only if `test` is true."""
+    """Emit assignments that run only if `condition` is true."""
     outer, scope.emitted_nodes = scope.emitted_nodes, []
     assigned = set(scope.current_function.assigned_variables)
     try:
-        for target, code in outputs.items():
+        for target, code in values_by_variable.items():
             emit_variable_assignment(scope, target, code)
     finally:
         code_nodes = scope.emitted_nodes
         scope.emitted_nodes = outer
         scope.current_function.assigned_variables = assigned
     if code_nodes:
-        scope.emitted_nodes.append(IfNode(test, code_nodes, []))
+        scope.emitted_nodes.append(IfNode(condition, code_nodes, []))
 
 
 def _assign_dialog_variable(
@@ -196,6 +204,6 @@ def _assign_dialog_variable(
 
 _VariableAssigner = Callable[[TranslationScope, ParsedVariable, PythonExpression], None]
 _ASSIGNER_BY_VARIABLE_CLASS: Final[dict[str, _VariableAssigner]] = {
-    **dict.fromkeys(("sht", "shtex", "shv"), write_table_entry),
+    **dict.fromkeys(("sht", "shtex", "shv"), translate_shared_table_assignment),
     **dict.fromkeys(("dlg_var", "dlg_val"), _assign_dialog_variable),
 }

@@ -12,7 +12,7 @@ from workers.convert.language.arguments import (
     reject_script_function_call,
     translate_argument,
 )
-from workers.convert.language.flow_state import FlowState
+from workers.convert.language.flow_state import DataFlowState
 from workers.convert.language.scope import (
     MAIN_ROUTE,
     ROUTING_PHASE_REPLY,
@@ -33,12 +33,12 @@ from workers.convert.output.code import (
     as_int,
 )
 from workers.convert.output.layout import IfNode, JumpNode
-from workers.convert.script.grammar import Call, format_expression
+from workers.convert.script.grammar import FunctionCall, format_expression
 from workers.convert.script.variable_syntax import ParsedVariable
 
 
 def translate_route_call(
-    scope: TranslationScope, call: Call, result_type: str = ""
+    scope: TranslationScope, call: FunctionCall, result_type: str = ""
 ) -> PythonExpression:
     """Translate a `route(X)` call. `result_type` is the type as which the script uses the route's
     return code, or "" if it is ignored.
@@ -51,13 +51,13 @@ def translate_route_call(
             scope.emit_side_effects(code)
         return code
     prefix = f"{scope.function_name_by_route['route', name]}_param_"
-    values = [scope.translate_as_value(argument) for argument in call.arguments[1:]]
+    values = [scope.translate_value_expression(argument) for argument in call.arguments[1:]]
     while scope.is_variable_assigned(f"{prefix}{len(values) + 1}"):  # by another call of the route
         values.append(NONE_LITERAL)
     for number, value in enumerate(values, 1):
         scope.write_variable(f"{prefix}{number}", value)
     key = scope.mark_route_reachable(kind, name)
-    scope.store_state_at_route_call(key, scope.flow_state)
+    scope.store_entry_state_of_route(key, scope.flow_state)
     summary = scope.previous_pass_route_summaries.get(key) or TranslatedRouteSummary()
     function = scope.function_name_by_route[kind, name]
     text = f"{function}(request{', reply' * (scope.routing_phase == ROUTING_PHASE_REPLY)})"
@@ -139,10 +139,10 @@ def _update_flow_state_after_route_call(
             groups.append(
                 (after & (before | summary.added_request_facts) | (before - given), kinds)
             )
-    scope.flow_state = FlowState(groups)
+    scope.flow_state = DataFlowState(groups)
 
 
-def _convert_route_exists(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_route_exists(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Evaluate `route_exists("X")` and `route_if_exists("X")` at conversion time."""
     if "$" in argument_text(scope, call):
         return reject_script_function_call(scope, call, "the route name must be a constant")
@@ -156,9 +156,9 @@ def _convert_route_exists(scope: TranslationScope, call: Call) -> PythonExpressi
     )
 
 
-def _convert_async(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_async(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `async(rest_get(...), resume)` into an `await`, followed by the resume route."""
-    if not isinstance(call.arguments[0], Call):
+    if not isinstance(call.arguments[0], FunctionCall):
         return reject_script_function_call(
             scope, call, "the first argument must be a function call"
         )
@@ -166,12 +166,12 @@ def _convert_async(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.arguments[2:]:
         scope.add_report_note("the timeout of async() is not converted: the function has its own")
     if len(call.arguments) > 1:
-        translate_route_call(scope, Call("route", call.arguments[1:2]))
+        translate_route_call(scope, FunctionCall("route", call.arguments[1:2]))
         scope.translate_exit()
     return TRUE_LITERAL
 
 
-def _convert_sleep(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_sleep(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     time = as_int(translate_argument(scope, call.arguments[0]))
     seconds = (
         f"{time.as_parenthesized_operand(ADDITION_PRECEDENCE + 1)} / 1_000_000"

@@ -21,7 +21,7 @@ from workers.convert.language.arguments import (
     check_arguments,
     reject_script_function_call,
 )
-from workers.convert.language.flow_state import RequestFact
+from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.scope import TranslationScope
 from workers.convert.output.code import (
     ATOM_PRECEDENCE,
@@ -30,7 +30,7 @@ from workers.convert.output.code import (
     TRUE_LITERAL,
     PythonExpression,
 )
-from workers.convert.script.grammar import Call, format_expression
+from workers.convert.script.grammar import FunctionCall, format_expression
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_SECURITY, ConversionRule, split_words
 
@@ -55,12 +55,12 @@ _MODES_THAT_EDIT_THE_MESSAGE: Final = split_words(
 )
 
 
-def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
+def translate_call(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate a call into a Python expression, emitting any statements that must precede it."""
     row = CONVERSION_BY_FUNCTION_NAME.get(call.name)
     if call.name == "msg_apply_changes":
         added_headers = scope.flow_state.facts_with_prefix(messages.STATE_HEADER_ADDED_PREFIX)
-        scope.add_request_facts(RequestFact.MSG_APPLY_CHANGES_CALLED, removed=added_headers)
+        scope.update_data_flow_facts(DataFlowFact.MSG_APPLY_CHANGES_CALLED, removed=added_headers)
     outer = scope.return_code_before_current_call
     scope.return_code_before_current_call = scope.return_code
     scope.return_code = None
@@ -80,7 +80,7 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _translate_by_function_table_row(
-    scope: TranslationScope, call: Call, mapping: ConversionRule
+    scope: TranslationScope, call: FunctionCall, mapping: ConversionRule
 ) -> PythonExpression:
     mode, text = mapping.conversion_mode, mapping.sipherd_equivalent
     if mode == "missing":
@@ -101,5 +101,5 @@ def _translate_by_function_table_row(
             text, BOOL_TYPE, COMPARISON_PRECEDENCE if " " in text else ATOM_PRECEDENCE
         )
     if mode in _MODES_THAT_EDIT_THE_MESSAGE:
-        scope.add_request_facts(RequestFact.MESSAGE_EDITED)
+        scope.update_data_flow_facts(DataFlowFact.MESSAGE_EDITED)
     return CALL_TRANSLATORS_BY_MODE[mode](scope, call)

@@ -21,7 +21,7 @@ from workers.convert.language.matching import (
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.switches import CaseLabelComparison
 from workers.convert.language.variables import (
-    avoid_number_reformatting,
+    keep_numeric_variable_as_text,
     script_constant_value,
     translate_variable,
 )
@@ -51,13 +51,13 @@ from workers.convert.output.code import (
     negate_expression,
     str_literal,
     str_literal_value,
-    without_trailing_or_none,
+    strip_none_fallback,
 )
 from workers.convert.runtime.values import parse_network
 from workers.convert.script.grammar import (
     BinaryOperation,
-    Call,
     Expression,
+    FunctionCall,
     Literal,
     Variable,
     format_expression,
@@ -124,7 +124,9 @@ def _translate_keyword_test(
     if "myself" in (left, right):
         tested = value.left if right == "myself" else value.right
         name = PSEUDO_VARIABLE_BY_CORE_KEYWORD.get(_bare_word_in_lowercase(scope, tested))
-        return scope.translate_as_condition(Call("is_myself", [Variable(name) if name else tested]))
+        return scope.translate_as_condition(
+            FunctionCall("is_myself", [Variable(name) if name else tested])
+        )
     if left == "af" and right in ("inet", "inet6"):
         among = "in" if right == "inet6" else "not in"
         return binary_operation(str_literal(":"), among, translate_variable(scope, "$si"))
@@ -132,12 +134,14 @@ def _translate_keyword_test(
     if not isinstance(value.right, Literal):
         if not is_address:
             return None
-        network = as_str(scope.translate_as_value(value.right)).text  # an address or a network
+        network = as_str(
+            scope.translate_value_expression(value.right)
+        ).text  # an address or a network
         custom_parameter = scope.constants.get(network, "").strip("\"'")
         if custom_parameter and not parse_network(custom_parameter):
             scope.add_report_note(f"{network}: a host name is not resolved", SEVERITY_SECURITY)
-        address = scope.translate_as_value(value.left).text
-        return PythonExpression(f"is_within({address}, {network})", BOOL_TYPE)
+        address = scope.translate_value_expression(value.left).text
+        return PythonExpression(f"is_ip_in_networks({address}, {network})", BOOL_TYPE)
     text = scope.defines.get(value.right.text, value.right.text).strip()
     if is_address or value.right.kind == ADDRESS_TOKEN or re.match(r"\d+\.\d", text):
         return _translate_address_test(scope, value, re.sub(r"[][\"']", "", text))
@@ -153,10 +157,10 @@ def _translate_address_test(
     except ValueError:
         reason = f"{text} is not an IP address or network"
         return scope.report_unsupported(format_expression(value), reason, SEVERITY_SECURITY)
-    address = as_str(scope.translate_as_value(value.left))
+    address = as_str(scope.translate_value_expression(value.left))
     if network.num_addresses == 1:
         return _build_python_comparison("==", address, str_literal(str(network.network_address)))
-    return PythonExpression(f'is_within({address.text}, "{network}")', BOOL_TYPE)
+    return PythonExpression(f'is_ip_in_networks({address.text}, "{network}")', BOOL_TYPE)
 
 
 def _compare_operands(
@@ -166,12 +170,12 @@ def _compare_operands(
     constant = script_constant_value(scope, value.right)
     # unlike the operator, it observes case
     if isinstance(value, CaseLabelComparison) and comparator == "=~":
-        pattern = translate_pattern(scope, scope.translate_as_value(value.right))
-        text = as_str(scope.translate_as_value(value.left))
+        pattern = translate_pattern(scope, scope.translate_value_expression(value.right))
+        text = as_str(scope.translate_value_expression(value.left))
         return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL_TYPE)
     if isinstance(value, CaseLabelComparison) and scope.is_kamailio:  # the label's type decides
         comparator = "ieq" if isinstance(constant, int) else "eq"
-    if isinstance(value.left, Call) and value.left.name not in OPERATORS_WITH_CALL_SYNTAX:
+    if isinstance(value.left, FunctionCall) and value.left.name not in OPERATORS_WITH_CALL_SYNTAX:
         return _compare_function_result(scope, value, comparator)
     is_numeric = scope.is_kamailio and comparator not in ("==", "=~", "eq")
     left = (translate_number if is_numeric else _translate_operand)(scope, value.left)
@@ -180,8 +184,8 @@ def _compare_operands(
     is_null = format_expression(value.right).lower() in ("$null", "null")
     if scope.is_kamailio and constant == "" and value.operator == "==":  # but `!= ""` is numeric
         comparator = "eq"
-        if (as_text := avoid_number_reformatting(value.left)) is not value.left:
-            left = scope.translate_as_value(as_text)
+        if (as_text := keep_numeric_variable_as_text(value.left)) is not value.left:
+            left = scope.translate_value_expression(as_text)
     is_numeric |= scope.is_kamailio and (comparator, left.kind) == ("==", INT_TYPE)
     right = (translate_number if is_numeric and not is_null else _translate_operand)(
         scope, value.right
@@ -215,7 +219,7 @@ def _compare_operands(
 
 
 def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
-    code = scope.translate_as_value(value)
+    code = scope.translate_value_expression(value)
     return as_int(code) if code.kind in (BOOL_TYPE, "list") else code
 
 
@@ -224,19 +228,19 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
     addition even for strings.
     """
     if not scope.is_kamailio:
-        code = scope.translate_as_value(value)
+        code = scope.translate_value_expression(value)
         if code.kind in (STR_TYPE, OPTIONAL_STR_TYPE):
             report_mixed_operand_types(scope, value)
         return as_int(code)
     if isinstance(value, Variable) and value.text in _KAMAILIO_VARIABLES_WITH_HIDDEN_NUMBER:
         scope.add_report_note(f"{value.text} has an internal number in Kamailio, and is 0 here")
     if not isinstance(value, BinaryOperation) or value.operator != "+":
-        return as_int(scope.translate_as_value(value))
+        return as_int(scope.translate_value_expression(value))
     first: Expression = value
     while isinstance(first, BinaryOperation) and first.operator == "+":
         first = first.left
     if isinstance(script_constant_value(scope, first), str):
-        return as_int(scope.translate_as_value(value))
+        return as_int(scope.translate_value_expression(value))
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
     return binary_operation(left, "+", right, INT_TYPE)
 
@@ -254,7 +258,7 @@ def build_null_test(code: PythonExpression) -> PythonExpression:
     """Return the condition `code == $null`."""
     if code.kind == NONE_TYPE or (code.kind not in NULLABLE_TYPES and is_side_effect_free(code)):
         return TRUE_LITERAL if code.kind == NONE_TYPE else FALSE_LITERAL
-    if (plain := without_trailing_or_none(code)) != code:
+    if (plain := strip_none_fallback(code)) != code:
         return negate_expression(plain)
     return binary_operation(code, "is", NONE_LITERAL)
 
@@ -266,7 +270,7 @@ def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) ->
     if left.kind in (OPTIONAL_INT_TYPE, NONE_TYPE) and right.kind in (INT_TYPE, OPTIONAL_INT_TYPE):
         return build_integer_comparison("==", as_int(left), as_int(right))
     if left.kind == OPTIONAL_STR_TYPE and (str_literal_value(right) or int_literal_value(right)):
-        return _build_python_comparison("==", without_trailing_or_none(left), as_str(right))
+        return _build_python_comparison("==", strip_none_fallback(left), as_str(right))
     if left.kind == STR_TYPE or (
         left.kind in (OPTIONAL_STR_TYPE, NONE_TYPE) and right.kind in (STR_TYPE, OPTIONAL_STR_TYPE)
     ):
@@ -292,7 +296,7 @@ def _compare_as_opensips(
         return _build_python_comparison(comparator, left, right)
     if comparator == "==" and text:
         left = (
-            without_trailing_or_none(left)
+            strip_none_fallback(left)
             if left.kind == OPTIONAL_STR_TYPE and text.isdigit()
             else as_str(left)
         )

@@ -9,21 +9,21 @@ from operator import or_
 from typing import Final
 
 from workers.convert.functions.access import IS_AUTHENTICATED_EXPRESSION
-from workers.convert.functions.messages import set_script_wide_flag
+from workers.convert.functions.messages import record_script_property
 from workers.convert.language.expressions import USE_SEPARATE_CONDITION_HINT
-from workers.convert.language.flow_state import UNREACHABLE_CODE_STATE, FlowState, RequestFact
-from workers.convert.language.lost_actions import (
-    called_functions,
-    conversion_modes_of_calls,
-    find_unconverted_actions,
-    selects_method,
-    walk_statements,
-)
+from workers.convert.language.flow_state import UNREACHABLE_CODE_STATE, DataFlowFact, DataFlowState
 from workers.convert.language.matching import build_method_test, highest_matching_status
 from workers.convert.language.scope import (
     ROUTING_PHASE_REQUEST,
     SCRIPT_HANDLES_ACKS_DIFFERENTLY,
     TranslationScope,
+)
+from workers.convert.language.unconverted_actions import (
+    called_functions,
+    condition_matches_sip_method,
+    find_unconverted_actions,
+    translator_names_for_expression,
+    walk_statements,
 )
 from workers.convert.output.code import (
     AUTH_FAILURE_RETURN_CODE,
@@ -47,18 +47,18 @@ from workers.convert.output.layout import (
     simplify_nodes,
 )
 from workers.convert.output.report import VERDICT_NOTHING_TO_DO
-from workers.convert.runtime.values import number_of
+from workers.convert.runtime.values import to_int_or_zero
 from workers.convert.script.grammar import (
     BinaryOperation,
-    Call,
     Expression,
+    FunctionCall,
     IfStatement,
     JumpStatement,
     Statement,
     UnaryOperation,
     WhileStatement,
+    contains_function_call,
     format_expression,
-    has_call,
 )
 from workers.convert.script.index import LOG_FUNCTIONS
 from workers.convert.script.variable_syntax import ParsedVariable
@@ -90,7 +90,7 @@ _FLAG_ASSIGNMENT_PATTERN: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\
 _UNSUPPORTED_CALL_PATTERN: Final = re.compile(r"not_converted\(['\"]\S+ !?\w+\(")
 
 
-def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+def translate_rc_variable(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$rc`, the return code of the last function or route."""
     rc = scope.return_code or scope.return_code_before_current_call
     if rc is None:
@@ -108,11 +108,11 @@ def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> Pytho
         and not scope.is_in_log_statement
         and not all(re.match(" [<>]=? 0", use) for use in uses)
     ):
-        report_inexact_return_code(scope)
+        report_unsupported_error_code_check(scope)
     return rc
 
 
-def report_inexact_return_code(scope: TranslationScope) -> None:
+def report_unsupported_error_code_check(scope: TranslationScope) -> None:
     """Report that the script distinguishes between a function's error return codes, which sipherd
     does not provide.
     """
@@ -133,7 +133,7 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         USE_SEPARATE_CONDITION_HINT in report_entry.explanation
         for *_, report_entry in scope.report.verdicts_with_line_ranges[verdict_count:]
     )
-    needs_lines |= "authorize" in conversion_modes_of_calls(test)
+    needs_lines |= "authorize" in translator_names_for_expression(test)
     if needs_lines and (nested := _split_condition(statement)):
         del scope.emitted_nodes[nodes:], scope.report.verdicts_with_line_ranges[verdict_count:]
         scope.flow_state = before
@@ -176,20 +176,22 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
 
 
 def _report_dropped_if_branches(
-    scope: TranslationScope, statement: IfStatement, code: PythonExpression, before: FlowState
+    scope: TranslationScope, statement: IfStatement, code: PythonExpression, before: DataFlowState
 ) -> None:
     """Report the branches of an `if` statement that can never run in sipherd. Such a branch is
     taken only by requests that the core handles itself, or it depends on a function result
     that cannot occur in sipherd.
     """
     test, is_true = statement.test, code == TRUE_LITERAL
-    if scope.narrow_flow_state(before, test, False).possible_sip_methods <= {"ACK"}:
+    if scope.state_inside_if_branch(before, test, False).possible_sip_methods <= {"ACK"}:
         lost = _unreachable_statements(scope, statement.else_body)
         _check_ack_and_cancel_actions(scope, test, False, lost, before)
     if not is_true and code != FALSE_LITERAL:
         return
-    modes = conversion_modes_of_calls(test) - _MODES_NOT_REPORTED_IF_CONSTANT
-    if (modes or _reads_return_code(test)) and scope.narrow_flow_state(before, test, not is_true):
+    modes = translator_names_for_expression(test) - _MODES_NOT_REPORTED_IF_CONSTANT
+    if (modes or _reads_return_code(test)) and scope.state_inside_if_branch(
+        before, test, not is_true
+    ):
         _report_unreachable_if_branch(scope, statement, is_true)
 
 
@@ -212,7 +214,7 @@ def _skip_unused_nat_test(
     flags = [_FLAG_ASSIGNMENT_PATTERN.fullmatch(getattr(line, "text", "")) for line in body]
     if "nat_test(" not in code.text or not all(flags) or not is_side_effect_free(code):
         return code
-    kinds = reduce(or_, (scope.request_type_mask_for_flag_reads(line[1]) for line in flags if line))
+    kinds = reduce(or_, (scope.request_types_that_read_flag(line[1]) for line in flags if line))
     return logical_and(
         build_method_test(
             scope, scope.flow_state.restricted_to_request_types(kinds).possible_sip_methods
@@ -245,19 +247,19 @@ def _check_ack_and_cancel_actions(
     test: Expression,
     result: bool,
     body: list[Statement],
-    before: FlowState,
+    before: DataFlowState,
 ) -> None:
     """Examine the statements that run if `test` has `result`, if that selects ACK or CANCEL. An
     action for an ACK makes the policy receive ACKs, and one for a CANCEL is reported.
     """
     for method in ("ACK", "CANCEL") if scope.routing_phase == ROUTING_PHASE_REQUEST else ():
-        if not selects_method(test, method, result):
+        if not condition_matches_sip_method(test, method, result):
             continue
-        if not scope.narrow_flow_state(before, test, result):
+        if not scope.state_inside_if_branch(before, test, result):
             scope.skip_statement(f"sipherd handles this {method} before the policy runs")
         action = next(find_unconverted_actions(body, scope.route_blocks, method), "")
         if action and method == "ACK":
-            set_script_wide_flag(scope, SCRIPT_HANDLES_ACKS_DIFFERENTLY)
+            record_script_property(scope, SCRIPT_HANDLES_ACKS_DIFFERENTLY)
         elif action:
             scope.add_report_note(f"{action} does not run for CANCEL")
 
@@ -300,9 +302,11 @@ def _report_unreachable_if_branch(
 
 def explain_unreachable(cause: Statement | None) -> str:
     """Return the report's reason for dropping code that is unreachable because of `cause`."""
-    if isinstance(cause, IfStatement) and "relay" in conversion_modes_of_calls(cause.test):
+    if isinstance(cause, IfStatement) and "relay" in translator_names_for_expression(cause.test):
         return "sipherd itself responds with 500 if a relay fails, for example on a DNS error"
-    if isinstance(cause, IfStatement) and "anchor_media" in conversion_modes_of_calls(cause.test):
+    if isinstance(cause, IfStatement) and "anchor_media" in translator_names_for_expression(
+        cause.test
+    ):
         return "[media] when_unavailable decides what happens if no media relay accepts a call"
     return DEFAULT_UNREACHABLE_CODE_REASON
 
@@ -317,7 +321,7 @@ def _translate_if_branches(
     branches, ends, assigned_at_ends, codes = list[CodeNodes](), UNREACHABLE_CODE_STATE, [], set()
     for test_result, body in ((True, statement.then_body), (False, statement.else_body)):
         condition = code if test_result else negate_expression(code)
-        scope.flow_state = scope.narrow_flow_state(start, statement.test, test_result)
+        scope.flow_state = scope.state_inside_if_branch(start, statement.test, test_result)
         scope.return_code = _return_code_in_if_branch(statement.test, test_result, rc, condition)
         scope.function_with_unknown_error_code = inexact_rc
         scope.current_function.assigned_variables = set(assigned)
@@ -330,24 +334,24 @@ def _translate_if_branches(
             continue
         if (
             scope.return_code in RETURN_CODES_VALID_ONLY_ON_FAILURE
-            and "relay" in conversion_modes_of_calls(statement.test)
+            and "relay" in translator_names_for_expression(statement.test)
         ):
-            scope.add_request_facts(
-                removed=[RequestFact.RELAY_RESULT_AWAITED]
+            scope.update_data_flow_facts(
+                removed=[DataFlowFact.RELAY_RESULT_AWAITED]
             )  # nothing was relayed
         if "reply.status" in code.text and highest_matching_status(condition.text) < 200:
-            scope.add_request_facts(removed=[RequestFact.FINAL_RESPONSE])
+            scope.update_data_flow_facts(removed=[DataFlowFact.FINAL_RESPONSE])
         is_rejected = condition.text == negate_expression(IS_AUTHENTICATED_EXPRESSION).text
         if is_rejected:
-            scope.add_request_facts(
-                RequestFact.AUTH_REJECTION_ALREADY_SENT,
-                removed=[RequestFact.NOT_YET_REPLIED_OR_RELAYED],
+            scope.update_data_flow_facts(
+                DataFlowFact.AUTH_REJECTION_ALREADY_SENT,
+                removed=[DataFlowFact.NOT_YET_REPLIED_OR_RELAYED],
             )
         branches.append(simplify_nodes(scope.translate_block(body)))
         if (
             is_rejected
             and scope.flow_state
-            and not scope.may_have_request_fact(RequestFact.AUTH_REJECTION_ALREADY_SENT)
+            and not scope.may_data_flow_fact_hold(DataFlowFact.AUTH_REJECTION_ALREADY_SENT)
         ):
             branches[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
         elif scope.flow_state:
@@ -371,17 +375,19 @@ def _return_code_in_if_branch(
     The branch is the one where `test` evaluates to `test_result`. `rc` is the return code left by
     the function calls in `test`.
     """
-    if not has_call(test) or (rc is not None and rc not in RETURN_CODES_VALID_ONLY_ON_FAILURE):
+    if not contains_function_call(test) or (
+        rc is not None and rc not in RETURN_CODES_VALID_ONLY_ON_FAILURE
+    ):
         return rc and simplify_return_code(rc, condition)
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return _return_code_in_if_branch(test.operand, not test_result, rc, condition)
     if isinstance(test, BinaryOperation) and test.operator == ("&&" if test_result else "||"):
         return (
             _return_code_in_if_branch(test.right, test_result, rc, condition)
-            if has_call(test.right)
+            if contains_function_call(test.right)
             else None
         )
-    if not isinstance(test, Call) or test.name == "route":
+    if not isinstance(test, FunctionCall) or test.name == "route":
         return None
     return SUCCESS_RETURN_CODE if test_result else rc or FAILURE_RETURN_CODE
 
@@ -410,6 +416,6 @@ def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
         scope.flow_state = scope.flow_state.merged_with(state)
     scope.flow_states_at_loop_breaks, scope.current_function.assigned_variables = outer, assigned
     default = 100 if scope.is_kamailio else 10_000
-    limit = number_of(scope.modparam("max_while_loops") or default) or 2**31  # 0 is no limit
+    limit = to_int_or_zero(scope.modparam("max_while_loops") or default) or 2**31  # 0 is no limit
     if head != [JumpNode("break")]:
         scope.emitted_nodes.append(LoopNode(PythonExpression(f"range({limit})"), [*head, *body]))

@@ -16,10 +16,10 @@ from workers.convert.language.comparisons import (
     translate_comparison,
     translate_number,
 )
-from workers.convert.language.scope import OperandNeedsStatementError, TranslationScope
+from workers.convert.language.scope import CannotInlineOperandError, TranslationScope
 from workers.convert.language.script_variables import ZERO_LITERAL
 from workers.convert.language.variable_reads import translate_variable_read
-from workers.convert.language.variables import avoid_number_reformatting, script_constant_value
+from workers.convert.language.variables import keep_numeric_variable_as_text, script_constant_value
 from workers.convert.output.code import (
     ADDITION_PRECEDENCE,
     ANY_TYPE,
@@ -46,12 +46,12 @@ from workers.convert.output.code import (
     negate_expression,
     str_literal,
     str_literal_value,
-    without_trailing_or_none,
+    strip_none_fallback,
 )
 from workers.convert.script.grammar import (
     BinaryOperation,
-    Call,
     Expression,
+    FunctionCall,
     Literal,
     UnaryOperation,
     Variable,
@@ -64,7 +64,7 @@ from workers.convert.tables.mappings import SEVERITY_SECURITY
 USE_SEPARATE_CONDITION_HINT: Final = "move it into a separate condition"
 _BOOLEAN_OPERATORS: Final = frozenset(["!", "defined", "&&", "||", *COMPARISON_OPERATORS])
 # Both servers round towards 0 and survive division by zero; Python rounds down and raises.
-_DIVISION_FUNCTION_BY_OPERATOR: Final = {"/": "quotient", "%": "remainder"}
+_DIVISION_FUNCTION_BY_OPERATOR: Final = {"/": "divide_toward_zero", "%": "remainder"}
 _PYTHON_LITERAL_BY_SCRIPT_KEYWORD: Final = {
     "null": NONE_LITERAL,
     "max_len": PythonExpression("65535", INT_TYPE),
@@ -87,19 +87,19 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
         return _translate_logical(scope, value)
     if isinstance(value, BinaryOperation) and value.operator in COMPARISON_OPERATORS:
         return translate_comparison(scope, value)
-    if isinstance(value, Call) and value.name == "route":
+    if isinstance(value, FunctionCall) and value.name == "route":
         return _fold_constant_condition(translate_route_call(scope, value, BOOL_TYPE))
     if _is_condition(value):
         return _fold_constant_condition(translate_value(scope, value))
     if not scope.is_kamailio:
-        return _fold_constant_condition(without_trailing_or_none(translate_value(scope, value)))
+        return _fold_constant_condition(strip_none_fallback(translate_value(scope, value)))
     number = translate_number(scope, value)  # so a non-numeric string is false
     return build_integer_comparison(">", number, ZERO_LITERAL)
 
 
 def _is_condition(value: Expression) -> bool:
     """Return True for an expression that yields true or false, rather than a value."""
-    if isinstance(value, Call):
+    if isinstance(value, FunctionCall):
         return value.name not in OPERATORS_WITH_CALL_SYNTAX
     return (
         isinstance(value, UnaryOperation | BinaryOperation) and value.operator in _BOOLEAN_OPERATORS
@@ -128,7 +128,7 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
     if left == (TRUE_LITERAL if is_and else FALSE_LITERAL):  # such as `!record_route() || ...`
         return _translate_operand(scope, value.right)
     start = after = scope.flow_state
-    scope.flow_state = scope.narrow_flow_state(start, value.left, is_and)
+    scope.flow_state = scope.state_inside_if_branch(start, value.left, is_and)
     flow_state = scope.flow_state
     nodes = scope.emitted_nodes[:]
     assigned = set(scope.current_function.assigned_variables)
@@ -141,7 +141,7 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
         )
         if scope.flow_state != flow_state:  # lookup() or a route was called for some request kinds
             after = start.merged_with(scope.flow_state)
-    except OperandNeedsStatementError:
+    except CannotInlineOperandError:
         scope.emitted_nodes[:] = nodes  # undo any change that `b` made to earlier lines
         right = scope.report_unsupported(
             format_expression(value.right), USE_SEPARATE_CONDITION_HINT
@@ -171,9 +171,9 @@ def translate_value(scope: TranslationScope, value: Expression) -> PythonExpress
         return translate_variable_read(scope, value.text)
     if isinstance(value, Literal):
         return _translate_literal(scope, value)
-    if isinstance(value, Call) and value.name == "route":
+    if isinstance(value, FunctionCall) and value.name == "route":
         return translate_route_call(scope, value, INT_TYPE)
-    if isinstance(value, Call):
+    if isinstance(value, FunctionCall):
         return translate_call(scope, value)
     if _is_condition(value):
         return as_bool(translate_condition(scope, value))
@@ -191,7 +191,9 @@ def translate_value(scope: TranslationScope, value: Expression) -> PythonExpress
 
 
 def _calls_function(value: Expression) -> bool:
-    return any(isinstance(node, Call) and _is_condition(node) for node in walk_expression(value))
+    return any(
+        isinstance(node, FunctionCall) and _is_condition(node) for node in walk_expression(value)
+    )
 
 
 def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
@@ -199,7 +201,7 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
     left = translate_value(scope, value.left)
     if left.kind in (INT_TYPE, BOOL_TYPE):
         return binary_operation(as_int(left), "+", translate_number(scope, value.right), INT_TYPE)
-    right = translate_value(scope, avoid_number_reformatting(value.right))
+    right = translate_value(scope, keep_numeric_variable_as_text(value.right))
     right = as_int(right) if right.kind == BOOL_TYPE else right
     if left.kind in (STR_TYPE, OPTIONAL_STR_TYPE, NONE_TYPE):
         if (

@@ -13,8 +13,8 @@ from typing import Final
 
 from workers.convert.script.grammar import (
     BinaryOperation,
-    Call,
     Expression,
+    FunctionCall,
     Literal,
     UnaryOperation,
     Variable,
@@ -30,7 +30,7 @@ IN_DIALOG_REQUESTS_MASK: Final = sum(2 << 2 * at for at in range(len(TRACKED_SIP
 ACK_MASK: Final = _METHOD_MASKS["ACK"]
 
 
-class RequestFact(StrEnum):
+class DataFlowFact(StrEnum):
     """A condition, such as "the request has been relayed", that the converter's flow analysis
     tracks through a script.
 
@@ -69,7 +69,7 @@ class RequestFact(StrEnum):
 RequestFacts = frozenset[str]
 
 
-class FlowState:
+class DataFlowState:
     """Flow analysis result: what may have happened to a request by one point of the script.
 
     It holds facts, such as "the request has been relayed", for each kind of request (SIP method,
@@ -95,13 +95,13 @@ class FlowState:
 
     def __eq__(self, other: object) -> bool:
         return (
-            isinstance(other, FlowState)
+            isinstance(other, DataFlowState)
             and self.request_type_mask_by_facts == other.request_type_mask_by_facts
         )
 
     __hash__ = None  # type: ignore[assignment]
 
-    def merged_with(self, other: FlowState) -> FlowState:
+    def merged_with(self, other: DataFlowState) -> DataFlowState:
         """Return the state where two paths join, as after the branches of an `if`."""
         if not self or not other or self == other:
             return self or other
@@ -115,20 +115,20 @@ class FlowState:
             both += one.restricted_to_request_types(
                 ~two.reachable_request_types_mask
             ).request_type_mask_by_facts.items()
-        return FlowState(both)
+        return DataFlowState(both)
 
-    def restricted_to_request_types(self, mask: int) -> FlowState:
+    def restricted_to_request_types(self, mask: int) -> DataFlowState:
         """Return a copy restricted to the kinds of request (method, initial or in-dialog) in
         `mask`.
         """
-        return FlowState(
+        return DataFlowState(
             (facts, kinds & mask) for facts, kinds in self.request_type_mask_by_facts.items()
         )
 
-    def with_facts(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> FlowState:
+    def with_facts(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> DataFlowState:
         """Return a copy of this state with the facts `added` included and `removed` left out."""
         new, old = frozenset(added), frozenset(removed)
-        return FlowState(
+        return DataFlowState(
             (facts - old | new, kinds) for facts, kinds in self.request_type_mask_by_facts.items()
         )
 
@@ -177,32 +177,32 @@ class FlowState:
         )
 
 
-UNREACHABLE_CODE_STATE: Final = FlowState()
-REQUEST_ARRIVAL_STATE: Final = FlowState(
+UNREACHABLE_CODE_STATE: Final = DataFlowState()
+REQUEST_ARRIVAL_STATE: Final = DataFlowState(
     [
         (
             frozenset(
                 {
-                    RequestFact.NOT_YET_REPLIED_OR_RELAYED,
-                    RequestFact.PRELOADED_ROUTE_UNCHECKED,
-                    RequestFact.NOT_RECORD_ROUTED,
-                    RequestFact.PATH_HEADER_NOT_ADDED,
-                    RequestFact.NOT_AUTHENTICATED,
+                    DataFlowFact.NOT_YET_REPLIED_OR_RELAYED,
+                    DataFlowFact.PRELOADED_ROUTE_UNCHECKED,
+                    DataFlowFact.NOT_RECORD_ROUTED,
+                    DataFlowFact.PATH_HEADER_NOT_ADDED,
+                    DataFlowFact.NOT_AUTHENTICATED,
                 }
             ),
             IN_DIALOG_REQUESTS_MASK >> 1,
         ),
         (
-            frozenset({RequestFact.NOT_YET_REPLIED_OR_RELAYED}),
+            frozenset({DataFlowFact.NOT_YET_REPLIED_OR_RELAYED}),
             IN_DIALOG_REQUESTS_MASK,
         ),
     ]
 ).restricted_to_request_types(~ACK_MASK)
 # for a policy with `acks=True`, which gets only those that have a To tag
-ACK_ARRIVAL_STATE: Final = FlowState(
+ACK_ARRIVAL_STATE: Final = DataFlowState(
     [
         (
-            frozenset({RequestFact.NOT_YET_REPLIED_OR_RELAYED, RequestFact.OWN_ROUTE_UNCHECKED}),
+            frozenset({DataFlowFact.NOT_YET_REPLIED_OR_RELAYED, DataFlowFact.OWN_ROUTE_UNCHECKED}),
             ACK_MASK,
         )
     ]
@@ -211,7 +211,7 @@ ACK_ARRIVAL_STATE: Final = FlowState(
 
 def methods_tested_by_condition(value: Expression, defines: Mapping[str, str]) -> set[str] | None:
     """Return the methods that a condition tests for, or None if it is not a plain method test."""
-    if isinstance(value, Call) and value.name == "is_method" and value.arguments:
+    if isinstance(value, FunctionCall) and value.name == "is_method" and value.arguments:
         words = _constant_text(value.arguments[0], defines).upper().split("|")
         return (
             {item.strip() for item in words}
@@ -241,51 +241,61 @@ def _constant_text(value: Expression, defines: Mapping[str, str]) -> str:
     return defines.get(value.text, value.text).strip("\"'") if isinstance(value, Literal) else ""
 
 
-def narrow_state_by_condition(
-    state_before: FlowState, test: Expression, test_result: bool, defines: Mapping[str, str]
-) -> FlowState:
+def state_inside_if_branch(
+    state_before: DataFlowState,
+    condition: Expression,
+    condition_value: bool,
+    defines: Mapping[str, str],
+) -> DataFlowState:
     """Return what is known about the request inside one branch of an `if` statement.
 
-    The result keeps only the kinds of request for which the condition `test` can have the truth
-    value `test_result`.
+    The result keeps only the kinds of request for which the condition `condition` can have the
+    truth value `condition_value`.
     """
-    methods = methods_tested_by_condition(test, defines)
+    methods = methods_tested_by_condition(condition, defines)
     if methods is not None:
         mask = sum(_METHOD_MASKS.get(item, 0) for item in methods)
         is_uncommon = bool(methods - {*TRACKED_SIP_METHODS, "CANCEL"})
         return state_before.restricted_to_request_types(
-            mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
+            mask | _METHOD_MASKS["other"] * is_uncommon if condition_value else ~mask
         )
-    if isinstance(test, Call) and test.name == "has_totag":
+    if isinstance(condition, FunctionCall) and condition.name == "has_totag":
         return state_before.restricted_to_request_types(
-            IN_DIALOG_REQUESTS_MASK if test_result else ~IN_DIALOG_REQUESTS_MASK
+            IN_DIALOG_REQUESTS_MASK if condition_value else ~IN_DIALOG_REQUESTS_MASK
         )
-    if isinstance(test, Call) and test.name in _LOOSE_ROUTE_FUNCTIONS:
+    if isinstance(condition, FunctionCall) and condition.name in _LOOSE_ROUTE_FUNCTIONS:
         disproved = (
-            RequestFact.OWN_ROUTE_UNCHECKED
-            if test_result
-            else RequestFact.NEXT_HOP_FROM_LOOSE_ROUTE
+            DataFlowFact.OWN_ROUTE_UNCHECKED
+            if condition_value
+            else DataFlowFact.NEXT_HOP_FROM_LOOSE_ROUTE
         )
         return state_before.with_facts(removed=[disproved])
-    if isinstance(test, Call) and test.name == "t_check_trans" and test_result:
+    if (
+        isinstance(condition, FunctionCall)
+        and condition.name == "t_check_trans"
+        and condition_value
+    ):
         return state_before.restricted_to_request_types(~ACK_MASK)  # the core absorbs such an ACK
-    if isinstance(test, UnaryOperation) and test.operator == "!":
-        return narrow_state_by_condition(state_before, test.operand, not test_result, defines)
-    if isinstance(test, BinaryOperation) and test.operator == "!=":
-        return narrow_state_by_condition(
-            state_before, BinaryOperation("==", test.left, test.right), not test_result, defines
+    if isinstance(condition, UnaryOperation) and condition.operator == "!":
+        return state_inside_if_branch(state_before, condition.operand, not condition_value, defines)
+    if isinstance(condition, BinaryOperation) and condition.operator == "!=":
+        return state_inside_if_branch(
+            state_before,
+            BinaryOperation("==", condition.left, condition.right),
+            not condition_value,
+            defines,
         )
-    if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
-        if test_result == (test.operator == "&&"):
-            return narrow_state_by_condition(
-                narrow_state_by_condition(state_before, test.left, test_result, defines),
-                test.right,
-                test_result,
+    if isinstance(condition, BinaryOperation) and condition.operator in ("&&", "||"):
+        if condition_value == (condition.operator == "&&"):
+            return state_inside_if_branch(
+                state_inside_if_branch(state_before, condition.left, condition_value, defines),
+                condition.right,
+                condition_value,
                 defines,
             )
-        flow_state = narrow_state_by_condition(state_before, test.left, test_result, defines)
-        left = narrow_state_by_condition(state_before, test.left, not test_result, defines)
+        flow_state = state_inside_if_branch(state_before, condition.left, condition_value, defines)
+        left = state_inside_if_branch(state_before, condition.left, not condition_value, defines)
         return flow_state.merged_with(
-            narrow_state_by_condition(left, test.right, test_result, defines)
+            state_inside_if_branch(left, condition.right, condition_value, defines)
         )
     return state_before

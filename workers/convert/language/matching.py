@@ -62,7 +62,7 @@ def translate_regex_match(
     scope: TranslationScope, left: PythonExpression, right: Expression
 ) -> PythonExpression:
     """Translate `left =~ right`: a POSIX extended regular expression that ignores case."""
-    expression = scope.translate_as_value(right)
+    expression = scope.translate_value_expression(right)
     pattern = translate_pattern(scope, expression)
     source = script_constant_value(scope, right)
     if left.text.endswith(".status") and isinstance(source, str):

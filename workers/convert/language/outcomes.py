@@ -6,17 +6,17 @@ from enum import Enum
 from typing import Final
 
 from workers.convert.language.arguments import argument_text
-from workers.convert.language.lost_actions import (
+from workers.convert.language.scope import TranslationScope
+from workers.convert.language.unconverted_actions import (
     called_functions,
-    conversion_modes_of_calls,
+    translator_names_for_expression,
     walk_statements,
 )
-from workers.convert.language.scope import TranslationScope
 from workers.convert.script.grammar import (
     AssignStatement,
     BinaryOperation,
-    Call,
     Expression,
+    FunctionCall,
     IfStatement,
     JumpStatement,
     Statement,
@@ -28,7 +28,7 @@ from workers.convert.script.index import USE_IN_LOG
 _SERVING_MODES: Final = {"relay", "save", "options_reply", "handle_subscribe"}
 
 
-class ScriptReaction(Enum):
+class ScriptPathOutcome(Enum):
     """What happens to a request for one result of a function."""
 
     CONTINUES = "the script goes on as it does for the other result"
@@ -36,31 +36,33 @@ class ScriptReaction(Enum):
     UNKNOWN = "the converter cannot tell"
 
 
-def script_reaction_to_result(scope: TranslationScope, call: Call, result: bool) -> ScriptReaction:
+def analyze_path_after_function_result(
+    scope: TranslationScope, call: FunctionCall, result: bool
+) -> ScriptPathOutcome:
     """Return what the script does if `call`, in the current statement, has this result."""
     statement = scope.statement
     if call is scope.current_call_if_result_unused:
-        return ScriptReaction.CONTINUES
+        return ScriptPathOutcome.CONTINUES
     if isinstance(statement, AssignStatement) and statement.value is call:
         is_used = scope.script.uses_of(format_expression(statement.target)) - {USE_IN_LOG}
-        return ScriptReaction.UNKNOWN if is_used else ScriptReaction.CONTINUES
+        return ScriptPathOutcome.UNKNOWN if is_used else ScriptPathOutcome.CONTINUES
     if not isinstance(statement, IfStatement):
-        return ScriptReaction.UNKNOWN
+        return ScriptPathOutcome.UNKNOWN
     is_true = _test_result(statement.test, call, result)
     if is_true is None:
-        return ScriptReaction.UNKNOWN
+        return ScriptPathOutcome.UNKNOWN
     taken, other = (statement.then_body, statement.else_body)[:: 1 if is_true else -1]
     taken_endings = _endings(scope, taken)
     if not taken_endings and not _endings(scope, other):
-        return ScriptReaction.CONTINUES
+        return ScriptPathOutcome.CONTINUES
     if "serve" not in taken_endings and taken_endings & {"reject", "exit", "drop"}:
         is_conditional = any(isinstance(inner, IfStatement) for inner in taken)
         if not is_conditional or isinstance(taken[-1], JumpStatement):
-            return ScriptReaction.REJECTS
-    return ScriptReaction.UNKNOWN
+            return ScriptPathOutcome.REJECTS
+    return ScriptPathOutcome.UNKNOWN
 
 
-def _test_result(test: Expression, call: Call, result: bool) -> bool | None:
+def _test_result(test: Expression, call: FunctionCall, result: bool) -> bool | None:
     """Return the value of a condition if `call` has this result; None if more decides it."""
     if isinstance(test, UnaryOperation) and test.operator == "!":
         operand = _test_result(test.operand, call, result)
@@ -78,7 +80,7 @@ def _endings(scope: TranslationScope, statements: list[Statement]) -> set[str]:
         if isinstance(inner, JumpStatement) and inner.kind in ("exit", "drop"):
             endings.add(inner.kind)
         for call in called_functions(inner):
-            modes = conversion_modes_of_calls(call)
+            modes = translator_names_for_expression(call)
             is_success = argument_text(scope, call).startswith(("1", "2", "3"))
             if modes & _SERVING_MODES or ("reply" in modes and is_success):
                 endings.add("serve")

@@ -7,8 +7,11 @@ from functools import partial, reduce
 from typing import Final
 
 from workers.convert.language.conditions import DEFAULT_UNREACHABLE_CODE_REASON
-from workers.convert.language.flow_state import ACK_ARRIVAL_STATE, REQUEST_ARRIVAL_STATE, FlowState
-from workers.convert.language.lost_actions import called_functions, first_argument
+from workers.convert.language.flow_state import (
+    ACK_ARRIVAL_STATE,
+    REQUEST_ARRIVAL_STATE,
+    DataFlowState,
+)
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
@@ -21,6 +24,7 @@ from workers.convert.language.scope import (
     VariableUsage,
 )
 from workers.convert.language.translator import RouteTranslator
+from workers.convert.language.unconverted_actions import called_functions, first_argument_text
 from workers.convert.language.variables import resolve_name_collisions
 from workers.convert.output.code import INT_TYPE
 from workers.convert.output.report import (
@@ -120,7 +124,7 @@ def _routes_that_may_run_repeatedly(blocks: list[RouteBlock]) -> set[str]:
         statements = [*nested_statements(block.body)]
         has_loop = any(isinstance(statement, WhileStatement) for statement in statements)
         calls += [
-            (f"{block.route_type}[{block.name}]", f"route[{first_argument(call)}]")
+            (f"{block.route_type}[{block.name}]", f"route[{first_argument_text(call)}]")
             for statement in statements
             for call in called_functions(statement)
             if call.name == "route"
@@ -144,7 +148,7 @@ class TranslationPass(RouteTranslator):
     """
 
     # each route's entry facts, by calling route
-    route_entry_states: dict[str, dict[str, FlowState]]
+    route_entry_states: dict[str, dict[str, DataFlowState]]
 
     def run(self, previous_pass: TranslationPass | None) -> bool:
         """Translate all reachable routes; return True if nothing has changed since
@@ -184,7 +188,7 @@ class TranslationPass(RouteTranslator):
             and self.next_pass_return_types == previous_pass.next_pass_return_types
         )
 
-    def _flow_state_on_route_entry(self, key: str) -> FlowState | None:
+    def _flow_state_on_route_entry(self, key: str) -> DataFlowState | None:
         """Return what is known about the request on entry to a route. Return None if no call of
         this route has been translated yet.
         """
@@ -198,7 +202,7 @@ class TranslationPass(RouteTranslator):
             and known.flow_state_at_entry
         ):
             states.append(known.flow_state_at_entry)  # so that the passes end
-        return reduce(FlowState.merged_with, states) if states else None
+        return reduce(DataFlowState.merged_with, states) if states else None
 
     def _translate_if_changed(
         self, key: str, block: RouteBlock, previous_pass: TranslationPass | None
@@ -227,7 +231,7 @@ class TranslationPass(RouteTranslator):
         )
 
     def _is_translation_current(
-        self, key: str, translation: RouteTranslation, state: FlowState | None
+        self, key: str, translation: RouteTranslation, state: DataFlowState | None
     ) -> bool:
         """Return True if nothing that a route's previous translation depended on has changed."""
         return not (

@@ -13,9 +13,9 @@ from typing import Any, Final, TypeVar
 from workers.convert.language.flow_state import (
     REQUEST_ARRIVAL_STATE,
     UNREACHABLE_CODE_STATE,
-    FlowState,
-    RequestFact,
-    narrow_state_by_condition,
+    DataFlowFact,
+    DataFlowState,
+    state_inside_if_branch,
 )
 from workers.convert.output.code import (
     ANY_TYPE,
@@ -37,8 +37,8 @@ from workers.convert.output.report import VERDICT_NEEDS_DECISION, ReportCollecto
 from workers.convert.runtime.source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
 from workers.convert.script.grammar import (
     AssignStatement,
-    Call,
     Expression,
+    FunctionCall,
     Literal,
     RouteBlock,
     Statement,
@@ -89,7 +89,7 @@ SCRIPT_PROPERTY_ROUTES_ACKS = "the policy gets the ACKs, and the flow analysis i
 SCRIPT_HANDLES_ACKS_DIFFERENTLY = "the script may do more with an ACK than the core does by default"
 
 
-class OperandNeedsStatementError(Exception):
+class CannotInlineOperandError(Exception):
     """Raised when translating an operand would need a separate statement before the expression.
 
     That is not possible if the operand is only evaluated conditionally, like the right side of
@@ -107,8 +107,8 @@ class TranslatedRouteSummary:
 
     code_nodes: CodeNodes = field(default_factory=list)
     ways_to_leave_route: set[str] = field(default_factory=lambda: {"exit", "return"})
-    flow_state_at_entry: FlowState | None = None
-    flow_state_after_return: FlowState | None = None
+    flow_state_at_entry: DataFlowState | None = None
+    flow_state_after_return: DataFlowState | None = None
     added_request_facts: frozenset[str] = frozenset()
     return_type: str = ""  # BOOL_TYPE or INT_TYPE if a caller uses its return value
     has_side_effect: bool = True
@@ -134,7 +134,7 @@ class VariableUsage:
 ResultT = TypeVar("ResultT")
 
 
-class _PreviousPassResults(dict[str, ResultT]):
+class _PreviousAnalysisPassResults(dict[str, ResultT]):
     """A dict of the results that the converter's previous pass over the script produced.
 
     Every lookup is recorded, so that a route is only translated again if a result it depends on has
@@ -159,7 +159,7 @@ class _PreviousPassResults(dict[str, ResultT]):
         `dependencies` maps each key that was looked up to the value that was found at the time.
         """
         return any(
-            super(_PreviousPassResults, self).get(key) != result
+            super(_PreviousAnalysisPassResults, self).get(key) != result
             for key, result in dependencies.items()
         )
 
@@ -176,7 +176,7 @@ class RouteTranslationState:
     # Results for the next pass.
     variable_usage: dict[str, VariableUsage] = field(default_factory=dict)
     reachable_route_keys: dict[str, None] = field(default_factory=dict)
-    flow_state_by_called_route: dict[str, FlowState] = field(default_factory=dict)
+    flow_state_by_called_route: dict[str, DataFlowState] = field(default_factory=dict)
     return_type_by_route: dict[str, str] = field(default_factory=dict)
 
 
@@ -230,10 +230,10 @@ class TranslationScope:
             last.routes_that_may_run_repeatedly if last else set()
         )
         self.pass_number: int = last.pass_number + 1 if last else 0
-        self.previous_pass_route_summaries = _PreviousPassResults[TranslatedRouteSummary](
+        self.previous_pass_route_summaries = _PreviousAnalysisPassResults[TranslatedRouteSummary](
             last.route_summaries if last else {}
         )
-        self.previous_pass_variable_usage = _PreviousPassResults[VariableUsage](
+        self.previous_pass_variable_usage = _PreviousAnalysisPassResults[VariableUsage](
             last.variable_usage if last else {}
         )
         self.return_type_by_route: dict[str, str] = last.next_pass_return_types if last else {}
@@ -252,7 +252,7 @@ class TranslationScope:
         self.statement_first_line = self.statement_last_line = 0
         self.enclosing_conditions: list[Expression] = []
         # the facts at each `break` of a loop
-        self.flow_states_at_loop_breaks: list[FlowState] | None = None
+        self.flow_states_at_loop_breaks: list[DataFlowState] | None = None
         self.return_code: PythonExpression | None = None
         # `$rc` before the present call
         self.return_code_before_current_call: PythonExpression | None = None
@@ -274,7 +274,7 @@ class TranslationScope:
         statements, at = self.current_block
         return statements[at + 1 : limit and at + 1 + limit]
 
-    def may_have_request_fact(self, *facts: str) -> bool:
+    def may_data_flow_fact_hold(self, *facts: str) -> bool:
         """Return True if any of the flow analysis facts, such as "relayed", may be true for a
         request at the current script statement.
         """
@@ -312,7 +312,7 @@ class TranslationScope:
         `xlog()`.
         """
         return (
-            isinstance(self.current_call_if_result_unused, Call)
+            isinstance(self.current_call_if_result_unused, FunctionCall)
             and self.current_call_if_result_unused.name in LOG_FUNCTIONS
         )
 
@@ -324,7 +324,7 @@ class TranslationScope:
         """Return True if the script turns on the module parameter MODULE.NAME."""
         return (self.modparam(name) or "0").lower() not in ("0", "no", "false", "off")
 
-    def add_request_facts(self, *added: str, removed: Iterable[str] = ()) -> None:
+    def update_data_flow_facts(self, *added: str, removed: Iterable[str] = ()) -> None:
         """Update the flow analysis: add facts about the request, such as "relayed", and drop
         `removed`.
         """
@@ -349,22 +349,22 @@ class TranslationScope:
         """Translate an expression used as a condition."""
 
     @abstractmethod
-    def translate_as_value(self, value: Expression) -> PythonExpression:
+    def translate_value_expression(self, expression: Expression) -> PythonExpression:
         """Translate an expression used as a value."""
 
     @abstractmethod
-    def translate_return_code(self, call: Call) -> PythonExpression:
+    def translate_return_code(self, call: FunctionCall) -> PythonExpression:
         """Translate a call of a function or route into its return code."""
 
     @abstractmethod
     def translate_exit(self, is_drop: bool = False) -> None:
         """Translate `exit`, or `drop` if `is_drop` is set."""
 
-    def route_has_effect(self, kind: str, name: str) -> bool:
+    def use_route_if_not_empty(self, route_type: str, name: str) -> bool:
         """Return True if a route exists and does something, and mark it for translation."""
-        if (kind, name) not in self.route_blocks:
+        if (route_type, name) not in self.route_blocks:
             return False
-        known = self.previous_pass_route_summaries.get(self.mark_route_reachable(kind, name))
+        known = self.previous_pass_route_summaries.get(self.mark_route_reachable(route_type, name))
         return known is None or known.has_side_effect
 
     def is_variable_assigned(self, name: str) -> bool:
@@ -383,17 +383,17 @@ class TranslationScope:
         self.current_function.reachable_route_keys.setdefault(key)
         return key
 
-    def function_name(self, key: str) -> str:
-        """Return the name of the Python function that is generated for a route. `key` identifies
-        the route, for example "route[RELAY]".
+    def python_name_of_route(self, route_key: str) -> str:
+        """Return the name of the Python function that is generated for a route. `route_key`
+        identifies the route, for example "route[RELAY]".
         """
-        kind, _, name = key[:-1].partition("[")
+        kind, _, name = route_key[:-1].partition("[")
         return self.function_name_by_route[kind, name]
 
-    def store_state_at_route_call(self, key: str, state: FlowState) -> None:
-        """Record the flow analysis state with which the current route calls the route `key`."""
+    def store_entry_state_of_route(self, route_key: str, state: DataFlowState) -> None:
+        """Record the flow analysis state with which the current route calls `route_key`."""
         calls = self.current_function.flow_state_by_called_route
-        calls[key] = calls[key].merged_with(state) if key in calls else state
+        calls[route_key] = calls[route_key].merged_with(state) if route_key in calls else state
 
     def emit_side_effects(self, code: PythonExpression) -> None:
         """Emit an expression as a statement of the generated policy, because only its side effects
@@ -421,38 +421,39 @@ class TranslationScope:
     def emit_line(self, text: str, note: str = "") -> None:
         """Append a line of Python to the block that is being generated.
 
-        Raise `OperandNeedsStatementError` while translating an operand that is only evaluated
+        Raise `CannotInlineOperandError` while translating an operand that is only evaluated
         conditionally, such as the right side of `&&`, because no statement can be placed there.
         """
         if self.short_circuit_operand_depth:
-            raise OperandNeedsStatementError
+            raise CannotInlineOperandError
         self.emitted_nodes.append(SimpleStatementNode(text, note))
 
-    def emit_guarded(self, test: PythonExpression, text: str) -> None:
-        """Emit a line that runs only if `test` is true."""
-        if test == FALSE_LITERAL:
+    def emit_conditional_line(self, condition: PythonExpression, text: str) -> None:
+        """Emit a line that runs only if `condition` is true."""
+        if condition == FALSE_LITERAL:
             return
         self.emit_line(text)
-        if test != TRUE_LITERAL:
-            self.emitted_nodes.append(IfNode(test, [self.emitted_nodes.pop()], []))
+        if condition != TRUE_LITERAL:
+            self.emitted_nodes.append(IfNode(condition, [self.emitted_nodes.pop()], []))
 
-    def narrow_flow_state(
-        self, state_before: FlowState, test: Expression, test_result: bool
-    ) -> FlowState:
+    def state_inside_if_branch(
+        self, state_before: DataFlowState, condition: Expression, condition_value: bool
+    ) -> DataFlowState:
         """Return what is known about the request inside one branch of an `if` statement.
 
         `state_before` is the state before the `if`. The result keeps only the kinds of request for
-        which the condition `test` can have the truth value `test_result`.
+        which the condition `condition` can have the truth value `condition_value`.
         """
         if self.current_function.routing_phase == ROUTING_PHASE_REPLY and any(
-            isinstance(item, Call) and item.name == "has_totag" for item in walk_expression(test)
+            isinstance(item, FunctionCall) and item.name == "has_totag"
+            for item in walk_expression(condition)
         ):
             return state_before  # here it tests the response's To tag
-        return narrow_state_by_condition(state_before, test, test_result, self.defines)
+        return state_inside_if_branch(state_before, condition, condition_value, self.defines)
 
     # -- unsupported constructs -------------------------------------------------------------------
 
-    def build_not_implemented_raise(self, construct: str) -> str:
+    def build_not_implemented_statement(self, construct: str) -> str:
         """Return a `raise NotImplementedError` statement, which results in a 500 response."""
         return f"raise NotImplementedError({self._string_literal_with_location(construct)})"
 
@@ -510,17 +511,17 @@ class TranslationScope:
             self.is_kamailio or not is_avp or self.is_modparam_enabled("tm.onreply_avp_mode")
         )
         lifetime_by_fact = {
-            RequestFact.IN_DEFAULT_REPLY_ROUTE: LIFETIME_RESPONSE,
-            RequestFact.IN_NAMED_REPLY_ROUTE: LIFETIME_TRANSACTION
+            DataFlowFact.IN_DEFAULT_REPLY_ROUTE: LIFETIME_RESPONSE,
+            DataFlowFact.IN_NAMED_REPLY_ROUTE: LIFETIME_TRANSACTION
             if is_shared
             else LIFETIME_RESPONSE,
         }
         found = {
-            each for fact, each in lifetime_by_fact.items() if self.may_have_request_fact(fact)
+            each for fact, each in lifetime_by_fact.items() if self.may_data_flow_fact_hold(fact)
         }
         return found or {LIFETIME_TRANSACTION}
 
-    def may_read_hidden_value(self, name: str, is_avp: bool) -> bool:
+    def may_read_value_set_in_other_route_type(self, name: str, is_avp: bool) -> bool:
         """Return True if reading an AVP or flag here may give a value that the old server hides,
         because it keeps those of a response apart from those of the transaction.
         """
@@ -540,7 +541,7 @@ class TranslationScope:
             usage is not None and bool(usage.reading_routes)
         )
 
-    def request_type_mask_for_flag_reads(self, flag: str) -> int:
+    def request_types_that_read_flag(self, flag: str) -> int:
         """Return the bit mask of the request kinds (method, initial or in-dialog) for which the
         script reads a flag; -1 if not known yet.
         """
@@ -549,7 +550,7 @@ class TranslationScope:
             return 0 if self.previous_pass_variable_usage else -1
         return int(usage.request_type_mask_of_reads)
 
-    def must_store_variable_on_request(self, name: str) -> bool:
+    def must_variable_outlive_function(self, name: str) -> bool:
         """Return True if a script variable must be stored in `request.values`.
 
         That is needed when its value must outlive one call of the generated function.
@@ -571,7 +572,7 @@ class TranslationScope:
         is_assigned = name in self.current_function.assigned_variables
         if not is_assigned and self.current_function.name in self.routes_that_may_run_repeatedly:
             usage.may_be_read_from_earlier_route_run = True
-        if self.must_store_variable_on_request(name):
+        if self.must_variable_outlive_function(name):
             return PythonExpression(f'request.values.get("{name}")', kind)
         if not is_assigned:
             self.current_function.initial_value_by_variable.setdefault(
@@ -587,13 +588,13 @@ class TranslationScope:
         usage.value_types.add(value.kind)
         usage.lifetimes |= self.variable_lifetimes(is_avp=False)
         if (
-            not self.request_type_mask_for_flag_reads(name)
+            not self.request_types_that_read_flag(name)
             & self.flow_state.reachable_request_types_mask
         ):
             self.emit_side_effects(value)
             return
         usage.writing_routes.add(self.current_function.name)
-        target = f'request.values["{name}"]' if self.must_store_variable_on_request(name) else name
+        target = f'request.values["{name}"]' if self.must_variable_outlive_function(name) else name
         self.emit_line(f"{target} = {value.text}")
         self.current_function.assigned_variables.add(name)
 

@@ -104,7 +104,7 @@ def initial_value_from_modparam(
     return ZERO_LITERAL
 
 
-def modparam_using_variable(scope: TranslationScope, variable: ParsedVariable) -> str:
+def find_modparam_that_refers_to(scope: TranslationScope, variable: ParsedVariable) -> str:
     """Return the name of the module parameter whose value is this script variable, in the form
     "modparam MODULE.NAME", or "" if there is none.
     """
@@ -168,12 +168,14 @@ def _avp_needs_stack(scope: TranslationScope, name: str) -> bool:
     )
 
 
-def avp_stack(scope: TranslationScope, variable: ParsedVariable, added_type: str = "") -> str:
-    """Return the code for the list of an AVP's values; `added_type` is the type of new values."""
+def build_avp_list_expression(
+    scope: TranslationScope, variable: ParsedVariable, value_type: str = ""
+) -> str:
+    """Return the code for the list of an AVP's values; `value_type` is the type of new values."""
     name = resolved_variable_name(scope, variable)
     scope.get_variable_usage(f"stack {name}").value_types.add(_AVP_USAGE_READ_BY_INDEX)
-    if added_type:
-        _record_write(scope, name, added_type)
+    if value_type:
+        _record_write(scope, name, value_type)
     else:
         scope.get_variable_usage(name).reading_routes.add(scope.current_function.name)
     return f"avps(request, {quote_python_string(name)})"
@@ -189,14 +191,16 @@ def read_script_variable(
     if "$" in script_variable_name(variable):
         return scope.report_unsupported(text, "the variable's name is computed at run time")
     name = resolved_variable_name(scope, variable)
-    setting = modparam_using_variable(scope, variable)
+    setting = find_modparam_that_refers_to(scope, variable)
     if setting in scope.variable_read_translators:
         return scope.variable_read_translators[setting](scope, variable)
     field = _GATEWAY_FIELD_BY_MODPARAM.get(setting) or _GATEWAY_FIELD_BY_MODPARAM.get(
         variable.argument.replace("[0]", "")
     )
     if field and variable.subscript in ("", "0"):
-        return PythonExpression(f'gateway_field(request, "{field}")', OPTIONAL_STR_TYPE)
+        return PythonExpression(
+            f'selected_gateway_attribute(request, "{field}")', OPTIONAL_STR_TYPE
+        )
     if field and setting:
         return scope.report_unsupported(text, f"only the first value of {setting} is available")
     scope.get_variable_usage(name).reading_routes.add(scope.current_function.name)
@@ -212,7 +216,7 @@ def read_script_variable(
             return scope.report_unsupported(text, f"only {setting} sets it")
         if _may_be_set_outside_converted_code(scope, variable):
             scope.add_report_note(f"{text}: no converted statement sets it")
-    if variable.variable_class in ("avp", "xavp") and scope.may_read_hidden_value(
+    if variable.variable_class in ("avp", "xavp") and scope.may_read_value_set_in_other_route_type(
         name, is_avp=True
     ):
         scope.add_report_note(f"{text}: the original hides the request's AVPs from the reply route")
@@ -228,7 +232,7 @@ def read_script_variable(
     if variable.variable_class == "json":
         path = variable.argument[len(script_variable_name(variable)) :]
         return PythonExpression(
-            f"item_or_none({build_json_field(scope, code, path, '/')})", ANY_TYPE
+            f"item_or_none({generate_json_lookup_code(scope, code, path, '/')})", ANY_TYPE
         )
     return code
 
@@ -249,11 +253,13 @@ def _may_be_set_outside_converted_code(scope: TranslationScope, variable: Parsed
     assigned = _assigned_names(scope.script, variable.variable_class)
     if variable.variable_class == "xavp" or name.lower() in assigned:
         return True
-    by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or scope.script.calls("lookup_domain")
+    by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or scope.script.find_function_calls(
+        "lookup_domain"
+    )
     return variable.variable_class == "avp" and bool(by_module)
 
 
-def avps_that_end_with_a_response(scope: TranslationScope) -> list[str]:
+def avps_local_to_reply_route(scope: TranslationScope) -> list[str]:
     """Return the keys in `request.values` of the AVPs that the old server keeps only while it
     handles one response.
     """
@@ -293,17 +299,19 @@ def _must_store_in_request_values(scope: TranslationScope, name: str) -> bool:
     is_local = (
         previous and previous.reading_routes and not previous.may_be_read_from_earlier_route_run
     )
-    return not is_local or scope.must_store_variable_on_request(name)
+    return not is_local or scope.must_variable_outlive_function(name)
 
 
 def _read_avp_stack(
     scope: TranslationScope, variable: ParsedVariable, name: str
 ) -> PythonExpression:
     if variable.subscript == "*":
-        return PythonExpression(f"join_values({avp_stack(scope, variable)})", OPTIONAL_STR_TYPE)
+        return PythonExpression(
+            f"join_values({build_avp_list_expression(scope, variable)})", OPTIONAL_STR_TYPE
+        )
     index = ""
     if variable.subscript not in ("", "0"):
-        avp_stack(scope, variable)
+        build_avp_list_expression(scope, variable)
         if variable.subscript.startswith("-") and scope.is_kamailio:
             scope.add_report_note("a negative AVP index gives null in Kamailio 5.6, not here")
         index = f", {translate_index(scope, variable.subscript)}"
@@ -324,10 +332,10 @@ def _read_xavp(
     return PythonExpression(f'xavp(request, "{name}", "{match[2]}"{index})', kind)
 
 
-def build_json_field(
+def generate_json_lookup_code(
     scope: TranslationScope, document: PythonExpression, path: str, separator: str
 ) -> str:
-    """Return a `json_field()` call for a path such as `users[0].name`."""
+    """Return a `read_json_path()` call for a path such as `users[0].name`."""
     steps = [as_str(document).text]
     for index, key in re.findall(rf"\[([^\]]*)\]|([^\[{separator}]+)", path):
         is_variable = key.startswith("$")
@@ -335,14 +343,17 @@ def build_json_field(
         if "$" in key[1:]:
             name = scope.report_unsupported(path, "a key is partly computed at run time")
         steps.append(name.text if key else translate_index(scope, index))
-    return f"json_field({', '.join(steps)})"
+    return f"read_json_path({', '.join(steps)})"
 
 
 # -- writing --------------------------------------------------------------------------------------
 
 
-def write_script_variable(
-    scope: TranslationScope, text: str, variable: ParsedVariable, code: PythonExpression
+def emit_script_variable_assignment(
+    scope: TranslationScope,
+    source_text: str,
+    variable: ParsedVariable,
+    value_code: PythonExpression,
 ) -> None:
     """Emit an assignment to a script variable. It is emitted even if no converted code reads the
     variable, because an unconverted statement might.
@@ -358,28 +369,28 @@ def write_script_variable(
     ):
         reason = "only whole variables with a constant name can be assigned"
         reason += ", or `$json(name/key) = value`" * is_member
-        scope.emit_side_effects(scope.report_unsupported(text, reason))
+        scope.emit_side_effects(scope.report_unsupported(source_text, reason))
         return
     name = resolved_variable_name(scope, variable)
-    code = as_int(code) if code.kind in (BOOL_TYPE, "list") else code
+    value_code = as_int(value_code) if value_code.kind in (BOOL_TYPE, "list") else value_code
     if variable.variable_class in ("var", "vz") and scope.is_kamailio:
-        code = with_default(code, ZERO_LITERAL)
-    _record_write(scope, name, NONE_TYPE if is_unsupported(code) else code.kind)
+        value_code = with_default(value_code, ZERO_LITERAL)
+    _record_write(scope, name, NONE_TYPE if is_unsupported(value_code) else value_code.kind)
     if variable.variable_class == "avp":
         facts = scope.get_variable_usage(f"stack {name}").value_types
         writes = sum(fact.startswith("write") for fact in facts)
         facts.add(f"write {writes} in {scope.current_function.name}")
-        if code.kind in NULLABLE_TYPES and variable.subscript != "*":
+        if value_code.kind in NULLABLE_TYPES and variable.subscript != "*":
             facts.add(_AVP_USAGE_POPPED)
         facts |= {_AVP_USAGE_WRITTEN_REPEATEDLY} if _may_statement_run_repeatedly(scope) else set()
-    if is_unsupported(code):
-        scope.emit_side_effects(code)
+    if is_unsupported(value_code):
+        scope.emit_side_effects(value_code)
     elif variable.variable_class == "xavp":
-        _write_xavp(scope, text, variable, name, code)
+        _write_xavp(scope, source_text, variable, name, value_code)
     elif variable.variable_class == "avp" and (
         variable.subscript not in ("", "*") or _avp_needs_stack(scope, name)
     ):
-        _write_avp_stack(scope, text, variable, code)
+        _write_avp_stack(scope, source_text, variable, value_code)
     else:
         previous = scope.previous_pass_variable_usage.get(name)
         if (
@@ -387,18 +398,18 @@ def write_script_variable(
             and previous
             and previous.may_be_read_from_earlier_route_run
         ):
-            scope.emit_line(f'set_var(request, "{name}", {code.text})')
+            scope.emit_line(f'set_var(request, "{name}", {value_code.text})')
         else:
             target = (
                 f'request.values["{name}"]' if _must_store_in_request_values(scope, name) else name
             )
-            scope.emit_line(f"{target} = {code.text}")
+            scope.emit_line(f"{target} = {value_code.text}")
         scope.current_function.assigned_variables.add(name)
 
 
 def _has_fields(scope: TranslationScope, root: ParsedVariable) -> bool:
     """Return True if the script uses a field of an XAVP or XAVU, as in `$xavu(root=>field)`."""
-    used = scope.script.reads(root.variable_class)
+    used = scope.script.find_variable_reads(root.variable_class)
     used += [each.variable for each in scope.script.assignments(root.variable_class)]
     pattern = rf"{re.escape(root.argument)}(?:\[.*\])?=>"
     return any(re.match(pattern, each.argument) for each in used)
@@ -417,13 +428,13 @@ def _write_avp_stack(
 ) -> None:
     name, index = resolved_variable_name(scope, variable), variable.subscript
     if not index or (index != "*" and scope.is_kamailio):  # Kamailio ignores a numeric index
-        avp_stack(scope, variable, code.kind)
+        build_avp_list_expression(scope, variable, code.kind)
         scope.emit_line(f'push_avp(request, "{name}", {code.text})')
         return
-    stack = avp_stack(scope, variable, code.kind)
+    stack = build_avp_list_expression(scope, variable, code.kind)
     values = "[]" if code.kind == NONE_TYPE else f"[{code.text}]"
     if code.kind in NULLABLE_TYPES and code.kind != NONE_TYPE:
-        values = f"non_null({code.text})"
+        values = f"to_list_unless_none({code.text})"
     if index in ("*", "append"):
         scope.emit_line(f"{stack}[:] = {values}" if index == "*" else f"{stack}.extend({values})")
     elif index.startswith("-"):

@@ -12,8 +12,8 @@ from workers.convert.script.grammar import (
     JumpStatement,
     Statement,
     SwitchStatement,
+    contains_function_call,
     format_expression,
-    has_call,
 )
 
 
@@ -26,7 +26,7 @@ class CaseLabelComparison(BinaryOperation):
 def may_change_between_evaluations(value: Expression) -> bool:
     """Return True if evaluating an expression twice may give two results."""
     changing = r"\$\(?(?:sht|shv|RANDOM|T[sSV]|time|uuid)"
-    return has_call(value) or bool(re.search(changing, format_expression(value)))
+    return contains_function_call(value) or bool(re.search(changing, format_expression(value)))
 
 
 def switch_to_if_chain(statement: SwitchStatement, value: Expression) -> list[Statement]:

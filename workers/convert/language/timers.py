@@ -11,7 +11,7 @@ from workers.convert.language.passes import translate_routes
 from workers.convert.language.scope import RESERVED_PYTHON_NAMES
 from workers.convert.language.translator import RouteTranslator
 from workers.convert.output.code import STRING_LITERAL_REGEX
-from workers.convert.output.policy import PolicyBuilder, names_used_with_helpers
+from workers.convert.output.policy import PolicyBuilder, identifiers_used_transitively
 from workers.convert.output.report import (
     VERDICT_CONVERTED,
     VERDICT_NEEDS_DECISION,
@@ -70,13 +70,13 @@ def build_periodic_functions(
     conversion report for the operator to review.
     """
     subroutes = [item for item in blocks if item.route_type == "route" and item.name]
-    taken = {main.function_name(key) for key in main.route_summaries}
+    taken = {main.python_name_of_route(key) for key in main.route_summaries}
     for block, seconds, settings in periodic_routes:
         route_block = replace(block, route_type="route", name="")
         own, own_report = translate_routes(
             [route_block, *subroutes], lines, script, dict(main.constants)
         )
-        body = _adapt_body_to_server(PolicyBuilder(own, "").main_body_with_nested_routes())
+        body = _adapt_body_to_server(PolicyBuilder(own, "").build_main_function_body())
         if body is None:
             continue
         name = re.sub(r"\W+", "_", block.name or block.route_type).strip("_").lower()
@@ -95,7 +95,7 @@ def build_periodic_functions(
             for first, last, entry in own_report.verdicts_with_line_ranges
         ]
         is_sensitive = re.search(
-            r"\bawait |\.increment\(|add_to_table_entry\(|\.send_request\(", body
+            r"\bawait |\.increment\(|increment_table_entry\(|\.send_request\(", body
         )
         if not seconds and (is_sensitive or ".table(" in body):
             row, severity = block.first_line, SEVERITY_ROUTING if is_sensitive else SEVERITY_MINOR
@@ -126,7 +126,7 @@ def _adapt_body_to_server(body: str) -> str | None:
     """
     body = re.sub(r"(?m)^ *request\.drop\(\)\n(?= *return\b)", "", body)
     body = re.sub(r"\n    return\n*$", "\n", body.replace("request.drop()", "return"))
-    names = names_used_with_helpers(body)
+    names = identifiers_used_transitively(body)
     code = "".join([body, *(SOURCE_BY_HELPER_FUNCTION.get(name, "") for name in names)])
     attributes = set(re.findall(r"\brequest\.(\w+)", code))
     if "NotImplementedError" in names or attributes - _REQUEST_ATTRIBUTES_WITHOUT_MESSAGE:

@@ -28,7 +28,7 @@ from workers.convert.output.code import (
     parse_expression,
     quote_python_string,
     regex_literal,
-    without_trailing_or_none,
+    strip_none_fallback,
 )
 from workers.convert.runtime.values import python_regex
 from workers.convert.script.variable_syntax import split_format_string
@@ -133,7 +133,7 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
         for key, name in _URI_PARTS.items()
     },
     "uri.port": _substring_transformation(
-        'apply_unless_null(uri_part({0}, "port"), number_of)', kind=OPTIONAL_INT_TYPE
+        'apply_unless_null(uri_part({0}, "port"), to_int_or_zero)', kind=OPTIONAL_INT_TYPE
     ),
     "uri.param": _substring_transformation('uri_param({0}, {1}, "")', "s"),
     "uri.transport": _substring_transformation('uri_param({0}, "transport", "")'),
@@ -141,20 +141,28 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "param.value,": _substring_transformation('param_value({0}, {1}, {2}, "")', "sc"),
     "nameaddr.uri": _substring_transformation('name_addr({0}, "uri", bare=True)'),
     "nameaddr.name": _substring_transformation('name_addr({0}, "name", bare=True)'),
-    "tobody.uri": _substring_transformation('to_body({0}, "uri")'),
-    "tobody.display": _substring_transformation('to_body({0}, "name")'),
-    "tobody.user": _substring_transformation('uri_part(to_body({0}, "uri") or "", "user")'),
-    "tobody.host": _substring_transformation('uri_part(to_body({0}, "uri") or "", "host")'),
+    "tobody.uri": _substring_transformation('parse_to_header_part({0}, "uri")'),
+    "tobody.display": _substring_transformation('parse_to_header_part({0}, "name")'),
+    "tobody.user": _substring_transformation(
+        'uri_part(parse_to_header_part({0}, "uri") or "", "user")'
+    ),
+    "tobody.host": _substring_transformation(
+        'uri_part(parse_to_header_part({0}, "uri") or "", "host")'
+    ),
 }
 _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
-    "s.int": _Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT_TYPE),
+    "s.int": _Transformation(r'to_int_or_zero(re.sub(r"(?<=.)\D.*", "", {0}))', INT_TYPE),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
     "s.select": _Transformation(
         "field_at({0}, {1}, {2})", OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"
     ),
     "s.int.text": _Transformation("{0}", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
-    "s.index": _Transformation("index_of({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
-    "s.rindex": _Transformation("index_of({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"),
+    "s.index": _Transformation(
+        "none_if_not_found({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"
+    ),
+    "s.rindex": _Transformation(
+        "none_if_not_found({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"
+    ),
     "s.triml": _Transformation("{0}.lstrip()"),
     "s.trimr": _Transformation("{0}.rstrip()"),
     "s.reverse": _Transformation("{0}[::-1]", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
@@ -186,29 +194,33 @@ _BACKSLASH_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
 
 def translate_transformation(
-    scope: TranslationScope, text: str, code: PythonExpression, transformation: str
+    scope: TranslationScope, source_text: str, operand_code: PythonExpression, transformation: str
 ) -> PythonExpression:
     """Return code that applies one transformation, such as `s.substr,0,2`, to the expression
-    `code`. `text` is the variable as written in the script, for reporting an unsupported
-    transformation.
+    `operand_code`. `source_text` is the variable as written in the script, for reporting an
+    unsupported transformation.
     """
-    if is_unsupported(code) or transformation == NULL_AS_EMPTY_TRANSFORMATION:
-        return code
+    if is_unsupported(operand_code) or transformation == NULL_AS_EMPTY_TRANSFORMATION:
+        return operand_code
     name, _, rest = transformation.partition(",")
     name = name.strip().lower()
     if name == "re.subst":
         rule = scope.last_assigned_literal(rest) if rest.startswith("$") else rest.strip()
         is_cut = "," in rest and not scope.is_kamailio  # OpenSIPS ends the argument at a comma
-        substitution = None if is_cut else build_substitution(scope, code, rule or "")
+        substitution = (
+            None if is_cut else translate_sed_substitution(scope, operand_code, rule or "")
+        )
         return substitution or scope.report_unsupported(
-            text, f"the rule of {{{transformation}}} is not understood"
+            source_text, f"the rule of {{{transformation}}} is not understood"
         )
     table = _KAMAILIO_TRANSFORMATIONS if scope.is_kamailio else _OPENSIPS_TRANSFORMATIONS
     row = table.get(f"{name}," if "," in rest else name) or table.get(name)
     arguments = _translate_arguments(scope, name, rest, row.argument_types) if row else None
     if row is None or arguments is None:
-        return scope.report_unsupported(text, f"unsupported transformation {{{transformation}}}")
-    return _apply_transformation(row, code, arguments)
+        return scope.report_unsupported(
+            source_text, f"unsupported transformation {{{transformation}}}"
+        )
+    return _apply_transformation(row, operand_code, arguments)
 
 
 def _translate_arguments(
@@ -269,20 +281,25 @@ def _apply_transformation(
     )
     if (
         transformation.null_handling == _EMPTY_INPUT_STAYS_EMPTY
-        and (plain := without_trailing_or_none(code)).kind == STR_TYPE
+        and (plain := strip_none_fallback(code)).kind == STR_TYPE
     ):
         return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)
     function = f"lambda text: {filled(PythonExpression('text', STR_TYPE)).text}"
     return PythonExpression(f"apply_unless_null({code.text}, {function})", kind)
 
 
-def build_substitution(
-    scope: TranslationScope, code: PythonExpression, rule: str, helper: str = "substitute"
+def translate_sed_substitution(
+    scope: TranslationScope,
+    subject_code: PythonExpression,
+    sed_rule: str,
+    helper_name: str = "substitute",
 ) -> PythonExpression | None:
     """Translate a sed-style `/pattern/replacement/flags` rule; None if it is not understood."""
     if not scope.is_kamailio:
-        rule = re.sub(r"\\([{}])", r"\1", rule)
-    match = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", rule)
+        sed_rule = re.sub(r"\\([{}])", r"\1", sed_rule)
+    match = re.fullmatch(
+        r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", sed_rule
+    )
     if not match:
         return None
     pattern = python_regex(match[2], by_line="s" not in match[4])
@@ -313,7 +330,9 @@ def build_substitution(
     arguments = (
         f"{regex_literal(f'(?{flags}){pattern}')}, {' + '.join(parts) or chr(34) * 2}{count}"
     )
-    return PythonExpression(f"{helper}({as_str(code).text}, {arguments})", OPTIONAL_STR_TYPE)
+    return PythonExpression(
+        f"{helper_name}({as_str(subject_code).text}, {arguments})", OPTIONAL_STR_TYPE
+    )
 
 
 def _convert_escaped_dollar_sign(escape: re.Match[str]) -> str:

@@ -16,19 +16,18 @@ from workers.convert.language.conditions import (
     RETURN_CODES_VALID_ONLY_ON_FAILURE,
     SUCCESS_RETURN_CODE,
     explain_unreachable,
-    read_return_code,
-    report_inexact_return_code,
+    report_unsupported_error_code_check,
     translate_if,
+    translate_rc_variable,
     translate_while,
 )
 from workers.convert.language.expressions import translate_condition, translate_value
 from workers.convert.language.flow_state import (
     REQUEST_ARRIVAL_STATE,
     UNREACHABLE_CODE_STATE,
-    FlowState,
-    RequestFact,
+    DataFlowFact,
+    DataFlowState,
 )
-from workers.convert.language.lost_actions import find_unconverted_actions
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     MAIN_ROUTE,
@@ -46,6 +45,7 @@ from workers.convert.language.scope import (
 )
 from workers.convert.language.script_variables import ZERO_LITERAL
 from workers.convert.language.switches import may_change_between_evaluations, switch_to_if_chain
+from workers.convert.language.unconverted_actions import find_unconverted_actions
 from workers.convert.output.code import (
     BOOL_TYPE,
     COMPARISON_PRECEDENCE,
@@ -80,9 +80,9 @@ from workers.convert.output.report import (
 )
 from workers.convert.script.grammar import (
     AssignStatement,
-    Call,
     Expression,
     ExpressionStatement,
+    FunctionCall,
     IfStatement,
     JumpStatement,
     RouteBlock,
@@ -98,7 +98,7 @@ from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 _READER_BY_VARIABLE_CLASS: Final = {
     **destinations.VARIABLE_READ_TRANSLATORS,
     **relays.VARIABLE_READ_TRANSLATORS,
-    **dict.fromkeys(("rc", "retcode", "?"), read_return_code),
+    **dict.fromkeys(("rc", "retcode", "?"), translate_rc_variable),
     "param": read_route_parameter,
 }
 _ASSIGNER_BY_VARIABLE_CLASS: Final = (
@@ -123,7 +123,7 @@ class RouteTranslator(TranslationScope):
     explanation_for_converted_lines = ""
 
     def translate_route(
-        self, key: str, block: RouteBlock, entry_state: FlowState | None
+        self, key: str, block: RouteBlock, entry_state: DataFlowState | None
     ) -> TranslatedRouteSummary:
         """Translate a route block into a Python function. `entry_state` is what static analysis has
         determined about the request when the route starts; None means a newly received request.
@@ -133,9 +133,9 @@ class RouteTranslator(TranslationScope):
         is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
         self.flow_state = entry_state = entry_state or REQUEST_ARRIVAL_STATE
         if kind == "onreply_route":
-            named, default = RequestFact.IN_NAMED_REPLY_ROUTE, RequestFact.IN_DEFAULT_REPLY_ROUTE
+            named, default = DataFlowFact.IN_NAMED_REPLY_ROUTE, DataFlowFact.IN_DEFAULT_REPLY_ROUTE
             fact = named if block.name else default
-            self.flow_state = entry_state.with_facts([fact, RequestFact.FINAL_RESPONSE])
+            self.flow_state = entry_state.with_facts([fact, DataFlowFact.FINAL_RESPONSE])
         self.current_function = RouteTranslationState(key, context)
         self.flow_state_at_returns = UNREACHABLE_CODE_STATE
         self.return_code = None
@@ -152,7 +152,7 @@ class RouteTranslator(TranslationScope):
                 self.statement_first_line, self.statement_first_line, VERDICT_NEEDS_DECISION, reason
             )
             return TranslatedRouteSummary(
-                [SimpleStatementNode(self.build_not_implemented_raise(reason))], {"return"}
+                [SimpleStatementNode(self.build_not_implemented_statement(reason))], {"return"}
             )
         self.emitted_nodes = self.translate_block(self._with_implicit_return(block.body))
         if key == MAIN_ROUTE and self.flow_state:
@@ -190,10 +190,10 @@ class RouteTranslator(TranslationScope):
         is_open = not self.is_kamailio and self.script.is_before_opensips_3_1() is None
         if (
             not is_open
-            or RequestFact.REQUEST_RELAYED not in self.current_function.added_request_facts
+            or DataFlowFact.REQUEST_RELAYED not in self.current_function.added_request_facts
         ):
             return
-        assumed = "before" if self.script.is_treated_as_before_opensips_3_1() else "since"
+        assumed = "before" if self.script.assumes_opensips_older_than_3_1() else "since"
         text = (
             "before OpenSIPS 3.1, this route starts with the last attempt's Request-URI, and since"
             f" then with the received one. The policy works as {assumed} 3.1: see IS_OLD_OPENSIPS"
@@ -210,7 +210,8 @@ class RouteTranslator(TranslationScope):
         has. Debug logging is ignored.
         """
         called = {
-            self.function_name(key): key for key in self.current_function.reachable_route_keys
+            self.python_name_of_route(key): key
+            for key in self.current_function.reachable_route_keys
         }
         kinds = set()
         for node in walk_nodes(nodes):
@@ -239,7 +240,7 @@ class RouteTranslator(TranslationScope):
             return [*body[:-1], replace(last, then_body=then, else_body=other)]
         if isinstance(last, SwitchStatement | WhileStatement):  # reported, unless it always jumps
             return [*body, JumpStatement(last.last_line, last.last_line, "return", Variable("$rc"))]
-        if not isinstance(last, ExpressionStatement) or not isinstance(last.value, Call):
+        if not isinstance(last, ExpressionStatement) or not isinstance(last.value, FunctionCall):
             return body
         rows = last.first_line, last.last_line
         return [*body[:-1], JumpStatement(*rows, "return", last.value, comments=last.comments)]
@@ -275,7 +276,7 @@ class RouteTranslator(TranslationScope):
         self.statement_last_line = statement.last_line
         self.skip_reasons = []
         size = len(self.emitted_nodes)
-        is_late = self.may_have_request_fact(RequestFact.RELAY_RESULT_AWAITED)
+        is_late = self.may_data_flow_fact_hold(DataFlowFact.RELAY_RESULT_AWAITED)
         verdict_count = len(self.report.verdicts_with_line_ranges)
         _STATEMENT_TRANSLATORS[type(statement)](self, statement)  # type: ignore[operator]
         code_nodes = self.emitted_nodes[size:]
@@ -298,7 +299,7 @@ class RouteTranslator(TranslationScope):
             is_late
             and is_simple
             and code_nodes
-            and not self.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
+            and not self.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED)
             and not self.is_in_log_statement
         ):
             self.add_report_note("this runs only after the relay has its final response")
@@ -311,7 +312,7 @@ class RouteTranslator(TranslationScope):
         call, following = statement.value, next(iter(self.following_statements(1)), None)
         next_expression = getattr(following, "test", None) or getattr(following, "value", None)
         if (
-            isinstance(call, Call)
+            isinstance(call, FunctionCall)
             and next_expression
             and RETURN_CODE_READ_PATTERN.search(format_expression(next_expression))
         ):
@@ -319,7 +320,7 @@ class RouteTranslator(TranslationScope):
             self.return_code = self.translate_return_code(call)
             return
         self.current_call_if_result_unused = call
-        if isinstance(call, Call) and call.name == "route":
+        if isinstance(call, FunctionCall) and call.name == "route":
             translate_route_call(self, call)
             return
         code = self.translate_as_condition(call)
@@ -334,7 +335,7 @@ class RouteTranslator(TranslationScope):
                 "the original ignores the result; authorize() rejects", SEVERITY_SECURITY
             )
 
-    def translate_return_code(self, call: Call) -> PythonExpression:
+    def translate_return_code(self, call: FunctionCall) -> PythonExpression:
         """Translate a call of a function or route into its return code."""
         if call.name == "route":
             code = translate_route_call(self, call, INT_TYPE)
@@ -347,7 +348,7 @@ class RouteTranslator(TranslationScope):
             and isinstance(self.statement, AssignStatement)
             and self.script.uses_of(format_expression(self.statement.target)) - _SIGN_ONLY_USES
         ):
-            report_inexact_return_code(self)
+            report_unsupported_error_code_check(self)
         if code == TRUE_LITERAL and self.return_code in (None, *RETURN_CODES_VALID_ONLY_ON_FAILURE):
             return SUCCESS_RETURN_CODE
         if is_unsupported(code) or self.return_code not in (
@@ -402,13 +403,13 @@ class RouteTranslator(TranslationScope):
             self._emit_jump(JumpNode("break"))
             return
         value, kind = statement.value, self.return_type_by_route.get(self.current_function.name)
-        if isinstance(value, Call) and kind == BOOL_TYPE and value.name != "route":
+        if isinstance(value, FunctionCall) and kind == BOOL_TYPE and value.name != "route":
             code = as_bool(self.translate_as_condition(value))
-        elif isinstance(value, Call):
+        elif isinstance(value, FunctionCall):
             code = self.translate_return_code(value)
         elif value is None:
             code = FAILURE_RETURN_CODE if statement.kind == "break" else SUCCESS_RETURN_CODE
-        elif (code := self.translate_as_value(value)).kind == INT_TYPE or self.is_kamailio:
+        elif (code := self.translate_value_expression(value)).kind == INT_TYPE or self.is_kamailio:
             code = as_int(code)
         else:
             code = PythonExpression(f"return_code({code.text})", INT_TYPE)
@@ -420,7 +421,7 @@ class RouteTranslator(TranslationScope):
             self.emit_side_effects(code)
             self.translate_exit(statement.kind == "drop" or self._drops_response(number))
             return
-        if number is None and not isinstance(value, Call):  # 0 ends the script
+        if number is None and not isinstance(value, FunctionCall):  # 0 ends the script
             self._emit_exit_if_return_code_is_zero(self._emit_result_assignment(code))
             code = PythonExpression("result", INT_TYPE)
         if kind == BOOL_TYPE and code.kind != BOOL_TYPE:
@@ -439,7 +440,7 @@ class RouteTranslator(TranslationScope):
         is_default_route = self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
         if is_default_route and return_code is not None:
             return return_code <= 0 if self.is_kamailio else return_code == 0
-        is_called_by_it = self.may_have_request_fact(RequestFact.IN_DEFAULT_REPLY_ROUTE)
+        is_called_by_it = self.may_data_flow_fact_hold(DataFlowFact.IN_DEFAULT_REPLY_ROUTE)
         if is_default_route or (self.is_kamailio and is_called_by_it and return_code == 0):
             self.add_report_note("in the default reply route, this result may drop the response")
         return False
@@ -457,25 +458,25 @@ class RouteTranslator(TranslationScope):
     def translate_exit(self, is_drop: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""
         context = self.routing_phase
-        if context == ROUTING_PHASE_REQUEST and self.may_have_request_fact(
-            RequestFact.NOT_YET_REPLIED_OR_RELAYED
+        if context == ROUTING_PHASE_REQUEST and self.may_data_flow_fact_hold(
+            DataFlowFact.NOT_YET_REPLIED_OR_RELAYED
         ):
             is_relayed = (
                 self.read_variable("relayed")
-                if self.may_have_request_fact(RequestFact.REQUEST_RELAYED)
+                if self.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED)
                 else FALSE_LITERAL
             )
-            self.emit_guarded(negate_expression(is_relayed), "request.drop()")
+            self.emit_conditional_line(negate_expression(is_relayed), "request.drop()")
         elif is_drop and context == ROUTING_PHASE_BRANCH:
             self.emit_line('request.values["drop_branch"] = True')
         elif is_drop and context == ROUTING_PHASE_REPLY:
-            self.emit_guarded(
+            self.emit_conditional_line(
                 PythonExpression("reply.status < 200", BOOL_TYPE, COMPARISON_PRECEDENCE),
                 "reply.drop()",
             )
-            if self.may_have_request_fact(RequestFact.FINAL_RESPONSE) and (
+            if self.may_data_flow_fact_hold(DataFlowFact.FINAL_RESPONSE) and (
                 self.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY
-                or self.may_have_request_fact(RequestFact.NOT_YET_REPLIED_OR_RELAYED)
+                or self.may_data_flow_fact_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED)
             ):
                 self.add_report_note("only provisional responses can be dropped")
         self._emit_jump(JumpNode("exit"))
@@ -486,9 +487,9 @@ class RouteTranslator(TranslationScope):
         """Translate an expression used as a condition."""
         return translate_condition(self, value)
 
-    def translate_as_value(self, value: Expression) -> PythonExpression:
+    def translate_value_expression(self, expression: Expression) -> PythonExpression:
         """Translate an expression used as a value."""
-        return translate_value(self, value)
+        return translate_value(self, expression)
 
 
 _SIDE_EFFECT_KINDS_AND_CODE_REGEXES: Final = (

@@ -13,10 +13,10 @@ from functools import cache
 from typing import Final
 
 from workers.convert.functions.shared_tables import read_table_entry
-from workers.convert.language.flow_state import RequestFact
+from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.scope import ROUTING_PHASE_REPLY, TranslationScope
 from workers.convert.language.script_variables import (
-    avp_stack,
+    build_avp_list_expression,
     read_script_variable,
     sql_result_key,
     translate_index,
@@ -178,7 +178,7 @@ def _message_variables(is_reply: bool, is_kamailio: bool) -> dict[str, PythonExp
     }
 
 
-def python_for_received_message(scope: TranslationScope) -> str:
+def python_expression_for_received_message(scope: TranslationScope) -> str:
     """Return the Python expression for the SIP message from which script variables are read.
 
     As in the original server, this is the received message without the script's own changes.
@@ -230,9 +230,11 @@ def _translate_without_transformations(
         ):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()")
         is_contact_uri = key.startswith(("ct.fields(uri", "sel(contact.uri"))
-        if is_contact_uri and scope.may_have_request_fact(RequestFact.NAT_CONTACT_FIXED):
+        if is_contact_uri and scope.may_data_flow_fact_hold(DataFlowFact.NAT_CONTACT_FIXED):
             scope.add_report_note(f"{text} is the received URI, without the source address")
-        return code._replace(text=code.text.replace("MESSAGE", python_for_received_message(scope)))
+        return code._replace(
+            text=code.text.replace("MESSAGE", python_expression_for_received_message(scope))
+        )
     reader = scope.variable_read_translators.get(
         variable.variable_class
     ) or _TRANSLATOR_BY_VARIABLE_CLASS.get(variable.variable_class)
@@ -249,7 +251,7 @@ def _translate_sip_header_read(
     or `$hdrc(name)`.
     """
     name = translate_interpolated_string(scope, variable.argument)
-    headers = f"{python_for_received_message(scope)}.headers"
+    headers = f"{python_expression_for_received_message(scope)}.headers"
     if (
         not re.fullmatch(r"[\w.!%+~-]+", str_literal_value(name) or "variable")
         or not variable.argument
@@ -303,7 +305,7 @@ def _translate_preprocessor_define(
     if variable.argument not in scope.defines:
         return NONE_LITERAL
     if variable.variable_class == "defn":
-        return scope.translate_as_value(Literal(WORD_TOKEN, variable.argument))
+        return scope.translate_value_expression(Literal(WORD_TOKEN, variable.argument))
     text = scope.defines[variable.argument].strip()  # only $defv() removes the quotes of a string
     return str_literal(
         re.sub(r"""^(["'])(.*)\1$""", r"\2", text) if variable.variable_class == "defv" else text
@@ -339,7 +341,11 @@ def _translate_avp_count(
     """Return the Python expression for `$cnt($avp(name))`, the number of values of an AVP."""
     counted = parse_variable(variable.argument)
     is_stack = counted.variable_class == "avp" and re.fullmatch(r"[\w:-]+", counted.argument)
-    return PythonExpression(f"len({avp_stack(scope, counted)})", INT_TYPE) if is_stack else None
+    return (
+        PythonExpression(f"len({build_avp_list_expression(scope, counted)})", INT_TYPE)
+        if is_stack
+        else None
+    )
 
 
 # A reader returns None for an argument that it does not know.

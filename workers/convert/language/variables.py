@@ -141,10 +141,10 @@ def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) ->
 
 def translate_variable(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a read of a variable, including its transformations."""
-    return scope.translate_as_value(Variable(text))
+    return scope.translate_value_expression(Variable(text))
 
 
-def avoid_number_reformatting(value: Expression) -> Expression:
+def keep_numeric_variable_as_text(value: Expression) -> Expression:
     """Rewrite a script variable that ends in `{s.int}` or `{uri.port}` so that it is inserted into
     a string with its original digits, rather than as a reformatted number.
 
@@ -160,7 +160,7 @@ def translate_format_part(scope: TranslationScope, part: str | Variable) -> Pyth
     """
     if isinstance(part, str):
         return str_literal(part)
-    code = scope.translate_as_value(avoid_number_reformatting(part))
+    code = scope.translate_value_expression(keep_numeric_variable_as_text(part))
     # Kamailio's transformations and $route_uri never yield null: they fail, and print nothing.
     changes = parse_variable(part.text).transformations
     can_fail = changes or parse_variable(part.text).variable_class == "route_uri"
@@ -203,5 +203,5 @@ def translate_format_string(scope: TranslationScope, text: str) -> PythonExpress
     """
     parts = list(split_format_string(text))
     if len(parts) == 1 and isinstance(parts[0], Variable):
-        return scope.translate_as_value(parts[0])
+        return scope.translate_value_expression(parts[0])
     return translate_interpolated_string(scope, text)

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from workers.convert.runtime import values
 from workers.convert.runtime.source import functions_defined_in_module
-from workers.convert.runtime.values import number_of
+from workers.convert.runtime.values import to_int_or_zero
 from workers.convert.tables.mappings import split_words
 
 # Value types. BOOL_TYPE is any expression that is only tested for truth.
@@ -48,7 +48,7 @@ NONE_LITERAL: Final = PythonExpression("None", NONE_TYPE)
 LOOKUP_FAILURE_RETURN_CODE: Final = PythonExpression(
     "(-2 if request.is_method_unsupported else -1)", INT_TYPE
 )
-AUTH_FAILURE_RETURN_CODE: Final = PythonExpression("auth_error(request)", INT_TYPE)
+AUTH_FAILURE_RETURN_CODE: Final = PythonExpression("auth_failure_code(request)", INT_TYPE)
 RETURN_CODE_PATTERN: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
 _NEGATED_OPERATORS: Final = {
     "==": "!=",
@@ -74,13 +74,15 @@ _SIDE_EFFECT_OR_CALL_PATTERN: Final = re.compile(
 _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
     [
         *filter(
-            re.compile("(?!set_|push_|add_|delete_|create_|change_)").match,
+            re.compile(
+                "(?!set_|push_|add_|delete_|create_|change_|increment_|substitute_in)"
+            ).match,
             functions_defined_in_module(values),
         ),
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
-            " auth_error failure_status is_timeout port_of find_contacts is_first_hop"
-            " is_gateway has_stored_branch_flag display_name with_uri_part"
+            " auth_failure_code failure_status is_timeout port_of find_contacts is_first_hop"
+            " is_gateway has_stored_branch_flag display_name replace_uri_user_or_host"
             " is_myself is_nat_contact nat_test .get .get_all .table"
             " .is_local .is_local_domain .find_gateway .check_source_address .profile_size .lower"
             " .upper .startswith .endswith .strip .lstrip .rstrip .split .join .partition .find"
@@ -263,7 +265,7 @@ def is_unsupported(value: PythonExpression) -> bool:
     return bool(re.fullmatch(rf"not_converted\((?:{STRING_LITERAL_REGEX})\)", value.text))
 
 
-def without_trailing_or_none(value: PythonExpression) -> PythonExpression:
+def strip_none_fallback(value: PythonExpression) -> PythonExpression:
     """Strip a trailing `or None` from a generated expression.
 
     That suffix is added where an empty part of a SIP message must read as null in the script.
@@ -286,7 +288,7 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
         (OPTIONAL_STR_TYPE, STR_TYPE),
         (OPTIONAL_INT_TYPE, INT_TYPE),
     )
-    kind, plain = default.kind if is_same else STR_OR_INT_TYPE, without_trailing_or_none(value)
+    kind, plain = default.kind if is_same else STR_OR_INT_TYPE, strip_none_fallback(value)
     is_empty = is_same and default.text in ('""', "0")
     if plain != value and is_empty:
         return plain
@@ -313,7 +315,7 @@ def as_str(value: PythonExpression) -> PythonExpression:
         text = (value if value.kind == STR_OR_INT_TYPE else as_int(value)).text
         is_constant = re.fullmatch(r"-?\d+", text)
         return str_literal(text) if is_constant else PythonExpression(f"str({text})", STR_TYPE)
-    return PythonExpression(f"text_of({value.text})", STR_TYPE)
+    return PythonExpression(f"to_str_or_empty({value.text})", STR_TYPE)
 
 
 def as_bool(test: PythonExpression) -> PythonExpression:
@@ -339,8 +341,8 @@ def as_int(value: PythonExpression) -> PythonExpression:
     if value.kind in (OPTIONAL_INT_TYPE, NONE_TYPE):
         return with_default(value, PythonExpression("0", INT_TYPE))
     if (text := str_literal_value(value)) is not None:
-        return PythonExpression(str(number_of(text)), INT_TYPE)
-    return PythonExpression(f"number_of({without_trailing_or_none(value).text})", INT_TYPE)
+        return PythonExpression(str(to_int_or_zero(text)), INT_TYPE)
+    return PythonExpression(f"to_int_or_zero({strip_none_fallback(value).text})", INT_TYPE)
 
 
 def concatenate(parts: list[PythonExpression]) -> PythonExpression:

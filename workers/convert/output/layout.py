@@ -120,11 +120,11 @@ class PythonFunctionWriter:
         self.return_value_by_jump_kind = return_value_by_jump_kind
         self.lines: list[str] = []
 
-    def write_body(self, nodes: CodeNodes, depth: int, is_tail: bool = False) -> None:
+    def write_body(self, nodes: CodeNodes, depth: int, is_end_of_function: bool = False) -> None:
         """Write a block of nodes; a bare `return` at the end of the function is omitted."""
         for at, node in enumerate(nodes):
             self._write_comments(node.comments, depth)
-            is_last = is_tail and at == len(nodes) - 1
+            is_last = is_end_of_function and at == len(nodes) - 1
             if isinstance(node, SimpleStatementNode):
                 self._write_line(node.text, depth, node.trailing_comment)
             elif isinstance(node, JumpNode):

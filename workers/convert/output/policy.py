@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from proxy.sip.uri import escape_user
-from workers.convert.functions.relays import default_relay_options
+from workers.convert.functions.relays import relay_arguments_from_tm_modparams
 from workers.convert.language.flow_state import TRACKED_SIP_METHODS
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
@@ -21,7 +21,7 @@ from workers.convert.language.scope import (
     SCRIPT_PROPERTY_USES_DISPATCHER_FILE,
     TranslatedRouteSummary,
 )
-from workers.convert.language.script_variables import avps_that_end_with_a_response
+from workers.convert.language.script_variables import avps_local_to_reply_route
 from workers.convert.language.translator import RouteTranslator
 from workers.convert.output.code import BOOL_TYPE, INT_TYPE, STRING_LITERAL_REGEX, PythonExpression
 from workers.convert.output.layout import (
@@ -63,7 +63,7 @@ class PolicyBuilder:
         self.periodic_function_sources = periodic_function_sources
         self.title = title
         self.translated_routes = translator.route_summaries
-        self._function_name_for_route = translator.function_name
+        self._function_name_for_route = translator.python_name_of_route
         self.async_function_names: set[str] = set()
         self.rejects_preloaded_route = False
 
@@ -74,7 +74,7 @@ class PolicyBuilder:
         if any(key.startswith("onreply_route") for key in functions):
             first = "".join(
                 f'    request.values.pop("{name}", None)  # this AVP lasts for one response\n'
-                for name in avps_that_end_with_a_response(self.translator)
+                for name in avps_local_to_reply_route(self.translator)
                 if any(f'"{name}"' in text for text in functions.values())
             )
             first += "    every_reply(request, reply)\n" * (DEFAULT_ONREPLY_ROUTE_KEY in functions)
@@ -82,7 +82,7 @@ class PolicyBuilder:
                 "    if route", f"{first}    if route", 1
             )
         body = "\n\n".join([*functions.values(), *self.periodic_function_sources])
-        used = names_used_with_helpers(body)
+        used = identifiers_used_transitively(body)
         body += "".join(
             f"\n\n{text}" for name, text in SOURCE_BY_HELPER_FUNCTION.items() if name in used
         )
@@ -106,15 +106,15 @@ class PolicyBuilder:
         """Return the source of each constant that the policy and its helpers may use, by name."""
         scope, script = self.translator, self.translator.script
         # Without these features, a gateway from dispatcher.list is only a next hop that is pinged.
-        needs_gateway_state = script.calls("ds_mark_dst", "uac_auth") or script.loads(
-            "load_balancer", "drouting", "lcr"
-        )
+        needs_gateway_state = script.find_function_calls(
+            "ds_mark_dst", "uac_auth"
+        ) or script.loads_any_module("load_balancer", "drouting", "lcr")
         switches = {
             "IS_KAMAILIO": scope.is_kamailio,
-            "IS_OLD_OPENSIPS": not scope.is_kamailio and script.is_treated_as_before_opensips_3_1(),
+            "IS_OLD_OPENSIPS": not scope.is_kamailio and script.assumes_opensips_older_than_3_1(),
             "HAS_ESCAPES": _has_needless_escapes(script),
             "IS_DOMAIN_IN_AOR": scope.is_modparam_enabled("usrloc.use_domain"),
-            "STORES_RECEIVED": script.calls("fix_nated_register"),
+            "STORES_RECEIVED": script.find_function_calls("fix_nated_register"),
             "HAS_FAILURE_ROUTES": has_failure_routes,
             "USES_RELAY_TO": needs_gateway_state
             or SCRIPT_PROPERTY_USES_DISPATCHER_FILE not in scope.constants,
@@ -122,7 +122,7 @@ class PolicyBuilder:
         return {
             **scope.constants,
             **{name: str(bool(value)) for name, value in switches.items()},
-            "RELAY_OPTIONS": repr(default_relay_options(scope)).replace("'", '"'),
+            "RELAY_OPTIONS": repr(relay_arguments_from_tm_modparams(scope)).replace("'", '"'),
         }
 
     def _add_entry_checks(self) -> None:
@@ -163,14 +163,17 @@ class PolicyBuilder:
         that the script names and the generated `code` has in upper case.
         """
         script = self.translator.script
-        texts = [*script.strings, *(call.argument() for call in script.calls("is_method"))]
+        texts = [
+            *script.strings,
+            *(call.argument_text() for call in script.find_function_calls("is_method")),
+        ]
         names = {name for text in texts for name in re.findall(r"[\w.!%*+`'~-]+", text.upper())}
         tests = " ".join(re.findall(r"request\.method.*", code))
         tested = sorted(n for n in names.difference(TRACKED_SIP_METHODS) if f'"{n}"' in tests)
         extensions = "".join(f', "{name}"' for name in tested if name.isupper())
         return f"is_known_method(request.method{extensions})"
 
-    def main_body_with_nested_routes(self) -> str:
+    def build_main_function_body(self) -> str:
         """Return the body of the main route's function, with the routes that it calls defined
         inside it, and without a docstring.
         """
@@ -222,7 +225,7 @@ class PolicyBuilder:
         nodes, writer = list(summary.code_nodes), PythonFunctionWriter({**words, "break": ""})
         while return_type == "None" and nodes and isinstance(nodes[-1], JumpNode):
             nodes.pop()  # the function ends here anyway
-        writer.write_body(nodes, 1, is_tail=return_type == "None")
+        writer.write_body(nodes, 1, is_end_of_function=return_type == "None")
         if return_type != "None" and not always_ends_in_jump(nodes):
             writer.lines.append(f"    return {words['return']}")
         body = _ROUTE_CALL_PATTERN.sub(
@@ -271,7 +274,11 @@ def _has_needless_escapes(script: ScriptIndex) -> bool:
     """Return True if a script contains a percent-escape that `Uri.user` would write differently,
     such as `%61` for "a".
     """
-    arguments = (text for each in script.reads(with_logs=False) for text in each.transformations)
+    arguments = (
+        text
+        for each in script.find_variable_reads(include_log_statements=False)
+        for text in each.transformations
+    )
     texts = " ".join([*script.strings, *script.patterns, *arguments])
     escapes = re.findall(r"%[2-7][0-9a-fA-F]", texts)
     return any(escape_user(bytes.fromhex(escape[1:])) != escape.encode() for escape in escapes)
@@ -284,7 +291,7 @@ def _identifiers_in_code(code: str) -> set[str]:
     return set(_IDENTIFIER_PATTERN.findall(code))
 
 
-def names_used_with_helpers(code: str) -> list[str]:
+def identifiers_used_transitively(code: str) -> list[str]:
     """Return the identifiers in generated code and in all the helpers that it calls."""
     used = [*_identifiers_in_code(code)]
     for name in used:  # the list grows by the names that the helpers use

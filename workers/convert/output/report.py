@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from workers.convert.script.preprocessor import strip_comments
 from workers.convert.script.reading import SourceLine
-from workers.convert.tables.differences import load_differences
+from workers.convert.tables.differences import load_behaviour_differences
 from workers.convert.tables.mappings import SEVERITIES, SEVERITY_MINOR, SEVERITY_ROUTING
 
 VERDICT_CONVERTED = "carried over"
@@ -71,7 +71,7 @@ class ReportCollector:
             (first_line, last_line, ReportEntry(verdict, text))
         )
 
-    def verdicts_per_line(self) -> list[list[ReportEntry]]:
+    def report_entries_by_line(self) -> list[list[ReportEntry]]:
         """Return the conversion report entries that apply to each script line.
 
         A line gets all entries that ask the operator for a decision. If there are none, it gets the
@@ -101,14 +101,16 @@ _SEVERITY_HEADINGS: Final = {
 }
 
 
-class SourceLineVerdict(NamedTuple):
+class LineConversionResult(NamedTuple):
     """A source line and its verdict in the conversion report."""
 
     source_line: SourceLine
     report_entry: ReportEntry
 
 
-def summarize_verdicts(line_reports: list[SourceLineVerdict], has_general_problems: bool) -> str:
+def format_conversion_summary(
+    line_reports: list[LineConversionResult], has_general_problems: bool
+) -> str:
     """Return the report's summary sentence, which says whether the conversion is complete.
 
     It is incomplete if important lines need a decision, or if `has_general_problems` is True.
@@ -145,7 +147,7 @@ def _format_known_differences(lines: list[SourceLine]) -> list[str]:
         for name in re.findall(r"\$\w[\w.]*|\w[\w.]*(?:-[a-z][\w-]*)?", code):
             rows_by_name.setdefault(name, []).append(row)
     out = []
-    for names, old, new in chain(*load_differences().values()):
+    for names, old, new in chain(*load_behaviour_differences().values()):
         rows = {
             row
             for pattern in names.split()
@@ -162,7 +164,9 @@ def _format_known_differences(lines: list[SourceLine]) -> list[str]:
     return ["", "Known differences:", "", *out] if out else []
 
 
-def format_report(line_reports: list[SourceLineVerdict], summary: str, remarks: list[str]) -> str:
+def format_report(
+    line_reports: list[LineConversionResult], summary: str, remarks: list[str]
+) -> str:
     """Return the text of the conversion report, convert.txt.
 
     The lines that need a decision by the operator come first, the most severe at the top.

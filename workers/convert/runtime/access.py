@@ -36,17 +36,19 @@ def pike_check(request: sipherd.Request, hits: Any, limit: int, seconds: int) ->
     return bool(max(current, hits.get(f"{host} {interval - 1}") or 0) < limit)
 
 
-def auth_error(request: sipherd.Request) -> int:
+def auth_failure_code(request: sipherd.Request) -> int:
     """Return the negative script return code that describes why authentication failed. An unknown
     user gets the code for a wrong password.
     """
     no_credentials, other_error = (-5, -1) if IS_KAMAILIO else (-4, -5)
-    if request.values.get("user"):  # the password was right, but check_identity() has failed
+    if request.values.get(
+        "user"
+    ):  # the password was right, but check_from_matches_user() has failed
         return -8
     return {"": no_credentials, "password": -2}.get(request.refused_by, other_error)
 
 
-def check_identity(
+def check_from_matches_user(
     request: sipherd.Request, user: sipherd.User | None, flags: int, use_domain: bool = False
 ) -> sipherd.User | None:
     """Implement the flags of `auth_check()`. Return the authenticated `user` if From names that
@@ -88,13 +90,13 @@ def is_known_method(method: str, *extensions: str) -> bool:
     return bool(re.fullmatch(standard, method.upper())) or method.upper() in extensions
 
 
-def start_sql(request: sipherd.Server, start: Any) -> Any:
-    """Call `start`, which starts an SQL statement with unquoted variables, and return its awaitable
-    result. An empty variable makes the statement fail, as in the original. Other text that is not
-    a number raises ValueError, so that it cannot pass a blocklist, except for a BYE.
+def run_sql_with_numbers(request: sipherd.Server, start_statement: Any) -> Any:
+    """Call `start_statement`, which starts an SQL statement with unquoted variables, and return its
+    awaitable result. An empty variable makes the statement fail, as in the original. Other text
+    that is not a number raises ValueError, so that it cannot pass a blocklist, except for a BYE.
     """
     try:
-        return start()
+        return start_statement()
     except (SyntaxError, ValueError) as error:
         if isinstance(error, ValueError) and getattr(request, "method", "") != "BYE":
             raise
@@ -109,7 +111,7 @@ def as_awaitable(value: Any) -> Any:
     return value
 
 
-def raise_if_limit_exceeded(request: sipherd.Server, result: Any) -> Any:
+def raise_if_lookup_hit_limit(request: sipherd.Server, result: Any) -> Any:
     """Return the result of an SQL statement or HTTP request, or raise RuntimeError if it hit a
     limit that only sipherd has: result size, number of lookups or SQL timeout. The SIP request then
     gets 500, because treating the failure as "not found" could let it pass a blocklist. A BYE
@@ -123,7 +125,7 @@ def raise_if_limit_exceeded(request: sipherd.Server, result: Any) -> Any:
     return result
 
 
-def http_url(text: str) -> str:
+def normalize_http_url(text: str) -> str:
     """Return a URL with curl's default scheme, and with blanks and non-ASCII text escaped."""
     url = re.sub("[^!-~]+", lambda match: urllib.parse.quote(encode(match[0])), text)
     return url if re.match(r"\w+://", url) else f"http://{url}"

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from workers.convert.runtime.access import is_myself
-from workers.convert.runtime.values import decode, encode, is_within, name_addr, substitute
+from workers.convert.runtime.values import decode, encode, is_ip_in_networks, name_addr, substitute
 
 if TYPE_CHECKING:
     import sipherd
@@ -41,7 +41,7 @@ def insert_header(message: sipherd.Request | sipherd.Reply, name: str, value: st
         message.headers.append(name, line)
 
 
-def remove_received_headers(message: Any, original: sipherd.Snapshot, names: list[str]) -> bool:
+def remove_original_headers(message: Any, original: sipherd.Snapshot, names: list[str]) -> bool:
     """Implement `remove_hf()`: remove the headers `names` as they were received. Lines that the
     policy has added are kept. `original` is the message as it was received.
     """
@@ -58,11 +58,13 @@ def remove_received_headers(message: Any, original: sipherd.Snapshot, names: lis
 
 
 def substitute_header(
-    message: Any, name: str, which: str, pattern: str, replacement: str, count: int = 1
+    message: Any, name: str, first_last_or_all: str, pattern: str, replacement: str, count: int = 1
 ) -> bool:
     """Implement `subst_hf()` for the first ("f"), the last ("l") or all lines of a header."""
     old = message.headers.get_all(name)
-    chosen = range(len(old))[{"f": slice(1), "l": slice(-1, None)}.get(which, slice(None))]
+    chosen = range(len(old))[
+        {"f": slice(1), "l": slice(-1, None)}.get(first_last_or_all, slice(None))
+    ]
     matching = [at for at in chosen if re.search(pattern, old[at])]
     if matching:
         del message.headers[name]
@@ -72,7 +74,7 @@ def substitute_header(
     return bool(matching)
 
 
-def substitute_lines(
+def substitute_header_lines(
     message: Any, name: str, pattern: str, replacement: str, count: int = 1
 ) -> bool:
     """Implement `subst()` for the header `name`. The pattern is matched against the header's
@@ -101,7 +103,7 @@ def display_name(text: str) -> str:
     return re.sub(r'\\(.)|"', r"\1", text).strip()
 
 
-def with_uri_part(uri: sipherd.Uri, **part: str) -> str:
+def replace_uri_user_or_host(uri: sipherd.Uri, **part: str) -> str:
     """Return `uri` as text, with the part given as `user=` or `host=` replaced. In a tel URI,
     `user` replaces the number and `host` is ignored.
     """
@@ -122,7 +124,7 @@ def branch_flags_key(user: str, contact: sipherd.Uri) -> str:
     return f"{user.lower()} {contact.host} {contact.port}"
 
 
-def save_with_flags(request: sipherd.Request, **flags: Any) -> bool:
+def save_binding_with_flags(request: sipherd.Request, **flags: Any) -> bool:
     """Implement the registrar's `save()`, and also store the branch flags that are set. They are
     kept for the registered contact in the script table `branch_flags`.
     """
@@ -138,11 +140,11 @@ def save_with_flags(request: sipherd.Request, **flags: Any) -> bool:
     return True
 
 
-def save_with_nat_flag(request: sipherd.Request, **flag: Any) -> bool:
+def save_binding_with_nat_flag(request: sipherd.Request, **flag: Any) -> bool:
     """Implement `save()` with only the NAT flag. A binding behind NAT has that flag anyway, which
     saves the cost of storing it.
     """
-    return request.save() if request.behind_nat else save_with_flags(request, **flag)
+    return request.save() if request.behind_nat else save_binding_with_flags(request, **flag)
 
 
 def registered_contact(request: sipherd.Request, target: Any) -> Any:
@@ -160,7 +162,7 @@ def registered_contact(request: sipherd.Request, target: Any) -> Any:
 
 def has_stored_branch_flag(request: sipherd.Request, name: str, target: Any = None) -> bool:
     """Return True if the branch flag `name` was set when the contact that `lookup()` found was
-    registered. `save_with_flags()` stores these flags.
+    registered. `save_binding_with_flags()` stores these flags.
     """
     if not (contact := registered_contact(request, target)):
         return False
@@ -188,9 +190,15 @@ def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: i
         hosts += [message.via_host] * bool(tests & 4) + [source.host] * bool(tests & 32)
         hosts += re.findall(r"(?m)^c=IN IP4 ([0-9.]+)", message.text) if tests & 8 else []
     private = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/29")
-    prefixes = ("10.", "172.", "192.168.", "100.", "192.0.0.")  # a cheap filter before is_within()
+    prefixes = (
+        "10.",
+        "172.",
+        "192.168.",
+        "100.",
+        "192.0.0.",
+    )  # a cheap filter before is_ip_in_networks()
     for address in hosts:
-        if address.startswith(prefixes) and is_within(address, *private):
+        if address.startswith(prefixes) and is_ip_in_networks(address, *private):
             return True
     return bool(
         (tests & 64 and source.transport in ("ws", "wss"))
@@ -236,7 +244,7 @@ def rtpengine_options(flags: str) -> dict[str, Any]:
     return split_rtpengine_flags(flags)[0]
 
 
-def media_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
+def merge_media_relay_options(request: sipherd.Request, **options: Any) -> dict[str, Any]:
     """Merge `options` into the request's stored `anchor_media()` arguments and return the
     result.
     """
@@ -253,14 +261,14 @@ def anchor_media(request: sipherd.Request, per_branch: bool = False, **options: 
     """
     offer = request.body
     if b"RTP/SAVPF" in offer and b"a=crypto:" not in offer:
-        earlier = None if per_branch else media_options(request).get("callee")
+        earlier = None if per_branch else merge_media_relay_options(request).get("callee")
         options = {"caller": "webrtc", "callee": earlier or "webrtc"} | options
     if per_branch:
         profiles = request.values.setdefault("media profiles", set())
         profiles.add(options.get("callee"))
         options |= {"callee": ""} if len(profiles) > 1 else {}
     try:
-        request.anchor_media(**media_options(request, **options))
+        request.anchor_media(**merge_media_relay_options(request, **options))
     except RuntimeError:
         request.log("media is not anchored, because the first attempt was not", level="warning")
 

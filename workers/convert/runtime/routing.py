@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from workers.convert.runtime.access import raise_if_limit_exceeded
+from workers.convert.runtime.access import raise_if_lookup_hit_limit
 from workers.convert.runtime.values import sql_cell, uri_part
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def lookup(
     return True
 
 
-def set_uri_from_row(request: sipherd.Request, result: sipherd.SqlResult) -> bool:
+def set_uri_from_sql_result(request: sipherd.Request, result: sipherd.SqlResult) -> bool:
     """Set the Request-URI from the first row of an SQL result. The row holds either a URI, or a
     user and a domain. Return False if there is no row, or it has a NULL.
     """
@@ -113,18 +113,19 @@ def change_host(request: sipherd.Request, text: str, port: int | None = None) ->
         request.uri = append_uri_params(address + semicolon + added, request.uri)
 
 
-def append_uri_params(uri: str, source: sipherd.Uri) -> str:
-    """Return `uri` followed by the parameters of `source`, except `maddr`, with which the caller
-    would choose the destination. If both have a `transport`, only that of `source` is kept: the
-    original uses the last one in a URI, and sipherd rejects a URI with two different ones.
+def append_uri_params(uri: str, other_uri: sipherd.Uri) -> str:
+    """Return `uri` followed by the parameters of `other_uri`, except `maddr`, with which the
+    caller would choose the destination. If both have a `transport`, only that of `other_uri` is
+    kept: the original uses the last one in a URI, and sipherd rejects a URI with two different
+    ones.
     """
-    if transport := source.params.get("transport"):
+    if transport := other_uri.params.get("transport"):
         uri = re.sub(rf"(?i);transport=(?!{re.escape(transport)}(?:;|$))[^;]*", "", uri)
-    params = (uri_part(str(source), "params") or "").split(";")
+    params = (uri_part(str(other_uri), "params") or "").split(";")
     return ";".join([uri, *(each for each in params if not re.match("(?i)maddr=|$", each))])
 
 
-def with_last_transport(uri: str) -> str:
+def drop_duplicate_transport_params(uri: str) -> str:
     """Return `uri` with only its last `transport` parameter, which the original server uses."""
     return re.sub(r"(?i);transport=[^;?@]*(?=[^?@]*;transport=)", "", uri)
 
@@ -190,7 +191,7 @@ def append_branch(request: sipherd.Request, uri: str | None = None) -> None:
     request.values.setdefault("branches", []).append(target)
 
 
-def redirect_contacts(request: sipherd.Request, status: int) -> list[tuple[str, str]]:
+def contact_header_for_3xx(request: sipherd.Request, status: int) -> list[tuple[str, str]]:
     """Return the Contact header for a 3xx response, as a list of (name, value) pairs. It lists the
     Request-URI, if the policy has changed it, and all appended branches. The list is empty for any
     other status, or if there is no such URI.
@@ -221,7 +222,7 @@ def set_send_socket(request: sipherd.Request, socket: str) -> None:
     request.values["socket"] = next(filter(request.is_listener, names), None)
 
 
-def save_first_target(request: sipherd.Request) -> None:
+def save_target_for_failure_route(request: sipherd.Request) -> None:
     """Save the Request-URI and the destination as they are when the transaction is created.
     Kamailio restores them before each failure_route, and so does `run_failure_route`.
     """
@@ -241,7 +242,7 @@ def pop_relay_targets(request: sipherd.Request) -> list[sipherd.Target]:
     return targets[:1] if request.method == "ACK" else targets  # which it never forks
 
 
-def ignores_maddr(request: sipherd.Request, uri: sipherd.Uri) -> bool:
+def has_untrusted_maddr(request: sipherd.Request, uri: sipherd.Uri) -> bool:
     """Return True if `uri` has a `maddr` that sipherd would follow, but Kamailio ignores. The
     caller could use it to bypass the script's check of the host.
     """
@@ -270,11 +271,11 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
     if isinstance(destination, sipherd.Target) or targets or "branches" in values:
         targets = targets or pop_relay_targets(request)
         for target in targets:
-            if not (target.next_hop or target.aor) and ignores_maddr(request, target.uri):
+            if not (target.next_hop or target.aor) and has_untrusted_maddr(request, target.uri):
                 target.next_hop = remove_uri_param(target.uri, "maddr")
         return request.relay(targets, next_hop=next_hop, **options)
     if USES_RELAY_TO and not destination and "uri_gateway" in values:
-        destination = gateway_in_uri(request)
+        destination = find_gateway_of_request_uri(request)
     # Only relay_to() applies a gateway's limits and credentials, and marks it down after failures.
     is_plain = USES_RELAY_TO and not (request.in_dialog or request.has_route or socket or next_hop)
     if isinstance(destination, sipherd.Gateway) and is_plain and "continue_on_6xx" not in options:
@@ -283,12 +284,14 @@ def relay(request: sipherd.Request, targets: Any = None, next_hop: str | None = 
     next_hop = next_hop or getattr(destination, "uri", destination) or None
     if next_hop and request.in_dialog and is_remote_target(request, str(next_hop)):
         next_hop = None  # the core knows that party's address behind NAT
-    if not next_hop and ignores_maddr(request, request.uri):
+    if not next_hop and has_untrusted_maddr(request, request.uri):
         next_hop = str(remove_uri_param(request.uri, "maddr"))
     return request.relay(next_hop=next_hop, socket=socket, **options)
 
 
-async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[sipherd.Target]:
+async def run_branch_route_per_target(
+    request: sipherd.Request, on_branch: Any
+) -> list[sipherd.Target]:
     """Run the branch_route `on_branch` once for each target, and return the targets that it has not
     dropped. The changes of each run apply to that target only.
     """
@@ -311,7 +314,7 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
     return targets
 
 
-def allow_same_target(request: sipherd.Request) -> None:
+def allow_retry_of_failed_target(request: sipherd.Request) -> None:
     """Let this failure_route relay again, even to the target that has just failed."""
     request.values["last_target"] = None, None
 
@@ -333,7 +336,7 @@ def can_relay_again(request: sipherd.Request, needs_new_target: bool) -> bool:
     return True
 
 
-async def relay_with_routes(
+async def relay_with_route_blocks(
     request: sipherd.Request, next_hop: str | None = None, needs_new_target: bool = False
 ) -> bool:
     """Implement `t_relay()`, and run the branch_route and the failure_route that the script has set
@@ -347,9 +350,9 @@ async def relay_with_routes(
     on_branch = values.pop("on_branch", None) if IS_KAMAILIO else values.get("on_branch")
     if HAS_FAILURE_ROUTES and "first_attempt" not in values:
         values["first_attempt"] = request.save_changes()
-        save_first_target(request)
+        save_target_for_failure_route(request)
     if on_branch and values.get("branches"):
-        targets = await branch_targets(request, on_branch)
+        targets = await run_branch_route_per_target(request, on_branch)
     elif on_branch:
         await on_branch(request)
     if values.pop("drop_branch", False):
@@ -443,7 +446,7 @@ def load_balance(request: sipherd.Request, name: str, resources: str, skip: Any)
     return next_gateway(request)
 
 
-def next_round_robin_turn(request: sipherd.Request, name: str) -> int:
+def advance_round_robin_counter(request: sipherd.Request, name: str) -> int:
     """Increment the round robin counter of a gateway set and return its previous value. All workers
     share the counter.
     """
@@ -477,7 +480,7 @@ def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
     return True
 
 
-def gateway_in_uri(request: sipherd.Request) -> sipherd.Gateway | None:
+def find_gateway_of_request_uri(request: sipherd.Request) -> sipherd.Gateway | None:
     """Return the gateway that `ds_select_domain()` or `do_routing()` has put into the Request-URI.
     Return None if there is none, or if the URI now selects another host, port or transport.
     """
@@ -533,7 +536,7 @@ async def is_gateway_of_type(
         return False
     statement = "SELECT address FROM dr_gateways WHERE type = :type AND address LIKE :host"
     query = request.sql_query(statement, type=gateway_type, host=f"%{gateway.uri.host}%")
-    for row in raise_if_limit_exceeded(
+    for row in raise_if_lookup_hit_limit(
         request, await query
     ).rows:  # several gateways may share the address
         try:

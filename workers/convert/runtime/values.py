@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     IS_KAMAILIO = HAS_ESCAPES = True
 
 
-def text_of(value: Any) -> str:
+def to_str_or_empty(value: Any) -> str:
     """Convert a value to a string; null becomes ""."""
     return "" if value is None else str(value)
 
 
-def number_of(value: Any) -> int:
+def to_int_or_zero(value: Any) -> int:
     """Convert a value to an integer; null and non-numeric text become 0."""
     if isinstance(value, int):
         return value
@@ -64,35 +64,39 @@ def equals(left: Any, right: Any) -> bool:
     otherwise as strings. Null counts as 0 or "".
     """
     if isinstance(right if left is None else left, int):
-        return number_of(left) == number_of(right)
-    return text_of(left) == text_of(right)
+        return to_int_or_zero(left) == to_int_or_zero(right)
+    return to_str_or_empty(left) == to_str_or_empty(right)
 
 
-def compare(left: Any, sign: str, right: Any) -> bool:
-    """Compare two values with the operator `sign`, such as "==" or "<=", by OpenSIPS' rules:
-    strings ignore case, and null equals only null.
+def compare(left: Any, operator_symbol: str, right: Any) -> bool:
+    """Compare two values with the operator `operator_symbol`, such as "==" or "<=", by OpenSIPS'
+    rules: strings ignore case, and null equals only null.
     """
     if left is None or right is None:
-        return sign == "==" and left is right
+        return operator_symbol == "==" and left is right
     if not (isinstance(left, int) and isinstance(right, int)):
         left, right = str(left).lower(), str(right).lower()
-    return ("<" if left < right else ">" if left > right else "=") in sign
+    return ("<" if left < right else ">" if left > right else "=") in operator_symbol
 
 
 def add_or_concatenate(left: Any, right: Any) -> str | int:
     """Implement the script operator `+`: add if `left` is an integer, otherwise concatenate."""
-    return left + number_of(right) if isinstance(left, int) else text_of(left) + text_of(right)
+    return (
+        left + to_int_or_zero(right)
+        if isinstance(left, int)
+        else to_str_or_empty(left) + to_str_or_empty(right)
+    )
 
 
-def quotient(number: int, by: int) -> int:
+def divide_toward_zero(number: int, divisor: int) -> int:
     """Divide, rounding towards 0: -7 / 2 is -3. Division by 0 returns 0."""
-    magnitude = abs(number) // abs(by) if by else 0
-    return magnitude if (number < 0) == (by < 0) else -magnitude
+    magnitude = abs(number) // abs(divisor) if divisor else 0
+    return magnitude if (number < 0) == (divisor < 0) else -magnitude
 
 
 def remainder(number: int, by: int) -> int:
     """Return the remainder with the sign of the dividend: -7 % 3 is -1."""
-    return number - by * quotient(number, by) if by else 0
+    return number - by * divide_toward_zero(number, by) if by else 0
 
 
 def return_code(value: Any) -> int:
@@ -102,7 +106,7 @@ def return_code(value: Any) -> int:
     return 1 if isinstance(value, str) else if_null(value, -1)
 
 
-def non_null(value: Any) -> list[Any]:
+def to_list_unless_none(value: Any) -> list[Any]:
     """Return `[value]`, or an empty list if the value is None (the script's null)."""
     return [] if value is None else [value]
 
@@ -161,10 +165,10 @@ def push_avp(request: sipherd.Request, name: str, value: Any) -> None:
         avps(request, name).insert(0, value)
 
 
-def delete_avp(stack: list[Any], every: bool) -> bool:
+def delete_avp(avp_values: list[Any], every: bool) -> bool:
     """Implement `avp_delete()`: remove an AVP's newest value, or all; False if it had none."""
-    had_value = bool(stack)
-    del stack[: None if every else 1]
+    had_value = bool(avp_values)
+    del avp_values[: None if every else 1]
     return had_value
 
 
@@ -183,7 +187,7 @@ def set_xavp(
     stack[:] = stack[1:] if value is None else [value, *stack]
 
 
-def gateway_field(request: sipherd.Request, name: str) -> str | None:
+def selected_gateway_attribute(request: sipherd.Request, name: str) -> str | None:
     """Return the "uri", "name" or "attrs" of the selected gateway; null if it has none."""
     return str(getattr(request.values.get("gateway"), name, "")) or None
 
@@ -243,19 +247,19 @@ def set_table_entry(table: sipherd.Table, key: str, value: Any, seconds: int | N
         table.set(key, value, seconds)
 
 
-def cache_value(text: str) -> str | int:
+def to_int_if_numeric(text: str) -> str | int:
     """Convert a numeric string to an int before `cache_store()`, so that it can be incremented."""
     return int(text) if re.fullmatch(r"0|-?[1-9][0-9]{0,8}", text) else text
 
 
-def add_to_table_entry(
-    table: sipherd.Table, key: str, by: int, initial: int | None, **expiry: Any
+def increment_table_entry(
+    table: sipherd.Table, key: str, amount: int, initial: int | None, **expiry: Any
 ) -> int | None:
-    """Implement `$shtinc()` and `$shtdec()`: add `by` to a table entry and return the new value.
-    Return None if the entry is a string, or is missing and `initial` is None.
+    """Implement `$shtinc()` and `$shtdec()`: add `amount` to a table entry and return the new
+    value. Return None if the entry is a string, or is missing and `initial` is None.
     """
     value = table.get(key) if initial is None else table.setdefault(key, initial)
-    return table.increment(key, by, **expiry) if isinstance(value, int) else None
+    return table.increment(key, amount, **expiry) if isinstance(value, int) else None
 
 
 # -- the message ----------------------------------------------------------------------------------
@@ -287,18 +291,18 @@ def credentials_field(request: sipherd.Request, name: str) -> str | None:
     return fields.get(name) if IS_KAMAILIO else fields.get(name) or None
 
 
-def ha1_password(value: Any) -> str:
+def format_ha1_as_password(value: Any) -> str:
     """Prefix a hexadecimal HA1 hash with "0x", so that `authorize()` accepts it in place of a
     password. If `value` is not such a hash, return "", which never authenticates.
     """
-    return f"0x{value}" if re.fullmatch("[0-9a-fA-F]{32,}", text_of(value)) else ""
+    return f"0x{value}" if re.fullmatch("[0-9a-fA-F]{32,}", to_str_or_empty(value)) else ""
 
 
 def uri_user(uri: sipherd.Uri) -> str:
     """Return `$rU`, `$fU` or `$tU`: a URI's user, without the parameters of a telephone number."""
     user = uri.user
     if HAS_ESCAPES or uri.scheme == "urn":
-        return text_of(if_null(uri_part(str(uri), "user"), user))
+        return to_str_or_empty(if_null(uri_part(str(uri), "user"), user))
     if ";" in user and (uri.scheme == "tel" or (IS_KAMAILIO and uri.params.get("user") == "phone")):
         return user.partition(";")[0]
     return user
@@ -355,7 +359,7 @@ def sdp_lines(sdp: str, prefix: str) -> list[str]:
     return [line for line in re.split(r"\r?\n", sdp) if prefix and line.startswith(prefix)]
 
 
-def media_fields(sdp: str, start: int, end: int | None = None) -> list[str]:
+def sdp_media_line_fields(sdp: str, start: int, end: int | None = None) -> list[str]:
     """Return a slice of the fields of all `m=` lines: media, port, transport and payload types."""
     return [field for line in sdp_lines(sdp, "m=") for field in line[2:].split()[start:end]]
 
@@ -368,7 +372,7 @@ def has_codec(sdp: str, names: str) -> bool:
     mapped = re.findall(r"(?m)^A=RTPMAP:(\d+) +([^/\s]+)", sdp.upper())
     codecs = [*enumerate(static.split(","))]
     codecs += [(number, name) for number, name in mapped if name not in static.split(",")]
-    wanted, offered = names.upper().replace(",", " ").split(), media_fields(sdp, 3)
+    wanted, offered = names.upper().replace(",", " ").split(), sdp_media_line_fields(sdp, 3)
     return any(name in wanted and str(number) in offered for number, name in codecs)
 
 
@@ -395,7 +399,7 @@ def field_at(value: Any, index: int, separator: str, default: str | None = None)
     return None if value is None else if_null(item_or_none(fields, index), default)
 
 
-def index_of(position: int) -> int | None:
+def none_if_not_found(position: int) -> int | None:
     """Return the position that `str.find()` has found, or None if it found nothing (-1). This is
     the result of `{s.index}` and `{s.rindex}`.
     """
@@ -478,7 +482,7 @@ def name_addr(text: str, part: str, bare: bool = False) -> str | None:
     return (match.groupdict().get(part) or "").strip("" if bare else None) if match else None
 
 
-def to_body(text: str, part: str) -> str | None:
+def parse_to_header_part(text: str, part: str) -> str | None:
     """Implement `{tobody.uri}` and similar, which give None for a list of addresses."""
     is_list = re.match("[^>@;]*[>@;].*,", re.sub(r'"(?:\\.|[^"\\])*"|<[^>]*', "", text))
     return None if is_list else name_addr(text, part)
@@ -562,18 +566,20 @@ def substitute(text: str, pattern: str, replacement: str, count: int = 1) -> str
     return re.sub(pattern, replacement, text, count=count) if is_valid else None
 
 
-def change_avp(stack: list[Any], pattern: str, replacement: str, count: int = 1) -> bool:
+def substitute_in_avp(
+    avp_values: list[Any], pattern: str, replacement: str, count: int = 1
+) -> bool:
     """Implement `avp_subst()`: change the first matching string, and make it the newest value."""
-    for at, old in enumerate(stack):
+    for at, old in enumerate(avp_values):
         is_match = isinstance(old, str) and re.search(pattern, old)
         if is_match and (new := substitute(old, pattern, replacement, count)) is not None:
-            stack[: at + 1] = [new, *stack[:at]]
+            avp_values[: at + 1] = [new, *avp_values[:at]]
             return True
     return False
 
 
 @functools.lru_cache(1024)
-def is_within(address: str, *networks: str) -> bool:
+def is_ip_in_networks(address: str, *networks: str) -> bool:
     """Return True if the text is an IP address in one of the networks."""
     try:
         parsed = ipaddress.ip_address(address.strip("[]"))
@@ -594,7 +600,7 @@ def parse_network(text: str) -> Any:
 # -- SQL and JSON ---------------------------------------------------------------------------------
 
 
-def sql_number(value: Any) -> int | float | None:
+def to_numeric_sql_parameter(value: Any) -> int | float | None:
     """Convert a value to a number for use as an SQL parameter. A DATETIME becomes a Unix time, as
     which the original reads it. Raise SyntaxError for "", and ValueError for any other text.
     """
@@ -634,7 +640,7 @@ def format_json(value: Any) -> str:
     return re.sub(r'("(?:\\.|[^"\\])*")|(?<=[\[{])(?=[]}])', lambda match: match[1] or " ", text)
 
 
-def with_json_member(text: Any, value: Any, *path: str) -> Any:
+def set_json_path(text: Any, value: Any, *path: str) -> Any:
     """Implement `$json(name/key) = value`: return the JSON text with the member at `path` set, or
     removed for None. The text is unchanged if the member's parent is no object.
     """
@@ -650,7 +656,7 @@ def with_json_member(text: Any, value: Any, *path: str) -> Any:
     return json.dumps(document)
 
 
-def json_field(text: str, *path: str | int, quoted: bool | None = None) -> list[Any]:
+def read_json_path(text: str, *path: str | int, quoted: bool | None = None) -> list[Any]:
     """Parse JSON text and return the value at `path` as a one-item list, or [] if it is absent.
 
     For Kamailio's json module, `quoted=True` returns any value as JSON text, and False any but a

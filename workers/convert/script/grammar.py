@@ -56,7 +56,7 @@ class Variable:
 
 
 @dataclass(slots=True)
-class Call:
+class FunctionCall:
     """Syntax node for a module function call or `route(X)`."""
 
     name: str
@@ -80,7 +80,7 @@ class BinaryOperation:
     right: Expression
 
 
-Expression = Literal | Variable | Call | UnaryOperation | BinaryOperation
+Expression = Literal | Variable | FunctionCall | UnaryOperation | BinaryOperation
 # an argument that is left out, as in `f(, x)`
 OMITTED_ARGUMENT: Final = Literal(STRING_TOKEN, '""')
 
@@ -183,7 +183,7 @@ class _ScriptParser:
         """Return the token `offset` positions after the current one."""
         return self.tokens[min(self.token_index + offset, len(self.tokens) - 1)]
 
-    def current_token_is(self, *texts: str) -> bool:
+    def is_current_token_one_of(self, *texts: str) -> bool:
         """Return True if the current token is one of these operators or words."""
         token = self.tokens[self.token_index]
         return token.text in texts and token.kind in (PUNCTUATION_TOKEN, WORD_TOKEN)
@@ -230,9 +230,9 @@ class _ScriptParser:
         head = self.consume_token()
         comments = self._comments_above(head.first_line)
         name = ""
-        if self.current_token_is("["):
+        if self.is_current_token_one_of("["):
             self.consume_token()
-            while not self.current_token_is("]"):
+            while not self.is_current_token_one_of("]"):
                 name += self.consume_token().text.strip("\"'")
             self.consume_token()
         # 0 is the number of the main route and of the default reply route
@@ -271,7 +271,7 @@ class _ScriptParser:
         """Parse a brace-enclosed list of statements."""
         self.consume_token("{")
         statements: list[Statement] = []
-        while not self.current_token_is("}"):
+        while not self.is_current_token_one_of("}"):
             statements += self._parse_statement()
         self.consume_comments_before(self.consume_token("}").first_line)
         return statements
@@ -284,10 +284,10 @@ class _ScriptParser:
         For a nested `{ ... }` block the list holds all its statements, and for a lone semicolon it
         is empty.
         """
-        if self.current_token_is(";"):
+        if self.is_current_token_one_of(";"):
             self.consume_token()
             return []
-        if self.current_token_is("{"):
+        if self.is_current_token_one_of("{"):
             return self._parse_body()
         token = self.current_token
         comments = [comment.text for comment in self.consume_comments_before(token.first_line)]
@@ -313,18 +313,18 @@ class _ScriptParser:
         first = self.current_token.first_line
         left = self._parse_expression()
         statement: Statement
-        if self.current_token_is(*_ASSIGNMENT_OPERATORS):
+        if self.is_current_token_one_of(*_ASSIGNMENT_OPERATORS):
             sign = self.consume_token().text
             value = self._parse_expression()
             statement = AssignStatement(first, self._previous_token_line(), left, sign, value)
-        elif self.current_token_is("++", "--"):
+        elif self.is_current_token_one_of("++", "--"):
             sign = self.consume_token().text
             statement = AssignStatement(
                 first, self._previous_token_line(), left, sign[0] + "=", Literal(NUMBER_TOKEN, "1")
             )
         else:
             if isinstance(left, Literal) and left.kind == WORD_TOKEN:  # `force_rport;`
-                left = Call(left.text, [])
+                left = FunctionCall(left.text, [])
             statement = ExpressionStatement(first, self._previous_token_line(), left)
         self._end_statement()
         return statement
@@ -334,10 +334,10 @@ class _ScriptParser:
 
     def _end_statement(self) -> None:
         """Consume a statement's semicolon, which is optional before a brace or a line end."""
-        if self.current_token_is(";"):
+        if self.is_current_token_one_of(";"):
             self.consume_token()
         elif (
-            not self.current_token_is("}")
+            not self.is_current_token_one_of("}")
             and self.current_token.first_line == self._previous_token_line()
         ):
             raise ScriptSyntaxError(
@@ -350,7 +350,7 @@ class _ScriptParser:
         test = self._parse_expression()
         then = self._parse_statement()
         other: list[Statement] = []
-        if self.current_token_is("else"):
+        if self.is_current_token_one_of("else"):
             self.consume_token()
             other = self._parse_statement()
         return IfStatement(first, self._previous_token_line(), test, then, other)
@@ -369,14 +369,14 @@ class _ScriptParser:
         first = self.consume_token().first_line
         self.consume_token("(")
         words: list[str] = []
-        while not self.current_token_is(")"):
+        while not self.is_current_token_one_of(")"):
             words.append(self.consume_token().text)
         self.consume_token()
         body = self._parse_statement()
         return WhileStatement(
             first,
             self._previous_token_line(),
-            Call("for", [Literal(STRING_TOKEN, " ".join(words))]),
+            FunctionCall("for", [Literal(STRING_TOKEN, " ".join(words))]),
             body,
         )
 
@@ -385,9 +385,9 @@ class _ScriptParser:
         value = self._parse_expression()
         self.consume_token("{")
         cases: list[tuple[list[Expression | None], list[Statement]]] = []
-        while not self.current_token_is("}"):
+        while not self.is_current_token_one_of("}"):
             labels: list[Expression | None] = []
-            while self.current_token_is("case", "default"):
+            while self.is_current_token_one_of("case", "default"):
                 labels.append(
                     self._parse_case_label(value) if self.consume_token().text == "case" else None
                 )
@@ -405,7 +405,7 @@ class _ScriptParser:
 
     def _parse_case_label(self, value: Expression) -> Expression:
         """Parse a case label; Kamailio's `case /"^0":` becomes a regular expression test."""
-        is_pattern = self.current_token_is("/")
+        is_pattern = self.is_current_token_one_of("/")
         if is_pattern and self.peek().kind == STRING_TOKEN:
             self.consume_token()
         label = self._parse_expression()
@@ -414,14 +414,16 @@ class _ScriptParser:
     def _parse_jump(self) -> Statement:
         token = self.consume_token()
         value = None
-        if self.current_token_is("(") and self.peek().text == ")":
+        if self.is_current_token_one_of("(") and self.peek().text == ")":
             self.token_index += 2
         elif (
-            not self.current_token_is(";", "}")
+            not self.is_current_token_one_of(";", "}")
             and self.current_token.first_line == token.first_line
         ):
             value = self._parse_expression()
-        if self.is_kamailio and isinstance(value, Call):  # 1 for success, and else 0, which exits
+        if self.is_kamailio and isinstance(
+            value, FunctionCall
+        ):  # 1 for success, and else 0, which exits
             value = UnaryOperation("!", UnaryOperation("!", value))
         jump_statement = JumpStatement(
             token.first_line, self._previous_token_line(), token.text, value
@@ -441,21 +443,21 @@ class _ScriptParser:
         return left
 
     def _parse_unary(self) -> Expression:
-        if self.current_token_is("!", "not"):
+        if self.is_current_token_one_of("!", "not"):
             self.consume_token()
             # Kamailio reads `!$a == $b` as `(!$a) == $b`, but `!method == "X"` as OpenSIPS does.
             is_keyword = self.current_token.kind == WORD_TOKEN and self.peek().text != "("
             if self.is_kamailio and not is_keyword:
                 return UnaryOperation("!", self._parse_unary())
             return UnaryOperation("!", self._parse_expression(self.operator_precedence["=="]))
-        if self.current_token_is("-", "~", "+", "defined"):
+        if self.is_current_token_one_of("-", "~", "+", "defined"):
             return UnaryOperation(self.consume_token().text, self._parse_unary())
-        if self.current_token_is("["):  # OpenSIPS' brackets for arithmetic
+        if self.is_current_token_one_of("["):  # OpenSIPS' brackets for arithmetic
             self.consume_token()
             inside = self._parse_expression()
             self.consume_token("]")
             return inside
-        if not self.current_token_is("("):
+        if not self.is_current_token_one_of("("):
             return self._parse_primary()
         if self.peek().text in ("int", "str") and self.peek(2).text == ")":
             cast = f"({self.peek().text})"
@@ -463,7 +465,7 @@ class _ScriptParser:
             return UnaryOperation(cast, self._parse_unary())
         self.consume_token()
         inside = self._parse_expression()
-        if self.current_token_is("="):  # `if ($x = y)` is rare and usually a typo
+        if self.is_current_token_one_of("="):  # `if ($x = y)` is rare and usually a typo
             raise ScriptSyntaxError(self.current_token.first_line, "assignment inside a condition")
         self.consume_token(")")
         return inside
@@ -480,18 +482,18 @@ class _ScriptParser:
         if token.kind in (NUMBER_TOKEN, ADDRESS_TOKEN):
             return Literal(token.kind, token.text)
         if token.kind == WORD_TOKEN:
-            if self.current_token_is("("):
-                return Call(token.text, self._parse_arguments())
+            if self.is_current_token_one_of("("):
+                return FunctionCall(token.text, self._parse_arguments())
             if (
                 token.text in _PROTOCOLS
-                and self.current_token_is(":")
+                and self.is_current_token_one_of(":")
                 and self.peek().kind in (ADDRESS_TOKEN, WORD_TOKEN)
             ):
                 return Literal(STRING_TOKEN, f'"{token.text}:{self._parse_socket_address()}"')
             return Literal(WORD_TOKEN, token.text)
         if token.text == "/":  # a bare regular expression
             parts = []
-            while not self.current_token_is("/"):
+            while not self.is_current_token_one_of("/"):
                 parts.append(self.consume_token().text)
             self.consume_token()
             return Literal(STRING_TOKEN, '"' + "".join(parts) + '"')
@@ -502,16 +504,18 @@ class _ScriptParser:
     def _parse_socket_address(self) -> str:
         self.consume_token()
         text = self.consume_token().text
-        if self.current_token_is(":"):
+        if self.is_current_token_one_of(":"):
             self.consume_token()
             text += ":" + self.consume_token().text
         return text
 
     def _parse_arguments(self) -> list[Expression]:
         self.consume_token("(")
-        arguments: list[Expression] = [OMITTED_ARGUMENT] if self.current_token_is(",") else []
-        while not self.current_token_is(")"):
-            if self.current_token_is(","):
+        arguments: list[Expression] = (
+            [OMITTED_ARGUMENT] if self.is_current_token_one_of(",") else []
+        )
+        while not self.is_current_token_one_of(")"):
+            if self.is_current_token_one_of(","):
                 if self.peek().text in (",", ")"):  # omitted argument
                     arguments.append(OMITTED_ARGUMENT)
                 self.consume_token()
@@ -519,7 +523,7 @@ class _ScriptParser:
             arguments.append(self._parse_expression())
             loose = []
             # such as /regular expression/g without quotes
-            while not self.current_token_is(",", ")"):
+            while not self.is_current_token_one_of(",", ")"):
                 loose.append(self.consume_token().text)
             if loose and isinstance(arguments[-1], Literal):
                 arguments[-1] = Literal(STRING_TOKEN, f'"{arguments[-1].text}{"".join(loose)}"')
@@ -545,7 +549,7 @@ _STATEMENT_PARSERS: Final = {
 
 def format_expression(value: Expression) -> str:
     """Format an expression in the script's own syntax."""
-    if isinstance(value, Call):
+    if isinstance(value, FunctionCall):
         return f"{value.name}({', '.join(map(format_expression, value.arguments))})"
     if isinstance(value, UnaryOperation):
         return f"{value.operator}{format_expression(value.operand)}"
@@ -558,7 +562,7 @@ def walk_expression(value: Expression) -> Iterator[Expression]:
     """Yield an expression and all of its subexpressions."""
     yield value
     inner: list[Expression] = []
-    if isinstance(value, Call):
+    if isinstance(value, FunctionCall):
         inner = value.arguments
     elif isinstance(value, UnaryOperation):
         inner = [value.operand]
@@ -568,9 +572,9 @@ def walk_expression(value: Expression) -> Iterator[Expression]:
         yield from walk_expression(item)
 
 
-def has_call(value: Expression) -> bool:
+def contains_function_call(expression: Expression) -> bool:
     """Return True if an expression contains a function or route call."""
-    return any(isinstance(item, Call) for item in walk_expression(value))
+    return any(isinstance(item, FunctionCall) for item in walk_expression(expression))
 
 
 @dataclass(slots=True)
@@ -668,7 +672,7 @@ class ParsedScript:
             values.append(now)
             last = now
             parser.token_index += 1
-        while parser.current_token_is(";"):
+        while parser.is_current_token_one_of(";"):
             parser.token_index += 1
         text = self.source.text
         if opened.text == "(":

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 from workers.convert.script.grammar import (
     AssignStatement,
     BinaryOperation,
-    Call,
     Expression,
+    FunctionCall,
     GlobalSetting,
     Literal,
     ParsedScript,
@@ -43,24 +43,24 @@ _OPENSIPS_VERSION_EVIDENCE: Final = (
 _COMPARISON_OPERATORS: Final = ("==", "!=", "<", "<=", ">", ">=")
 
 
-class IndexedCall(NamedTuple):
+class ScriptFunctionCall(NamedTuple):
     """A call of a function or route, with each argument as `expression_text` returns it."""
 
     name: str
     arguments: tuple[str, ...]
     route: RouteBlock
-    node: Call
+    node: FunctionCall
 
-    def argument(self, index: int = 0) -> str:
+    def argument_text(self, index: int = 0) -> str:
         """Return an argument's text, which may contain variables; "" if it is omitted."""
         return self.arguments[index] if index < len(self.arguments) else ""
 
-    def constant(self, index: int = 0) -> str | None:
+    def constant_argument(self, index: int = 0) -> str | None:
         """Return an argument's text, or None if it is computed at run time."""
-        return None if _contains_variable(self.argument(index)) else self.argument(index)
+        return None if _contains_variable(self.argument_text(index)) else self.argument_text(index)
 
 
-class IndexedAssignment(NamedTuple):
+class ScriptAssignment(NamedTuple):
     """An assignment to a variable, with the right-hand side as `expression_text` returns it."""
 
     variable: ParsedVariable
@@ -69,7 +69,7 @@ class IndexedAssignment(NamedTuple):
     node: AssignStatement
 
 
-class IndexedSetting(NamedTuple):
+class ScriptSetting(NamedTuple):
     """A core setting NAME, a parameter MODULE.NAME, or the loading of MODULE.so."""
 
     line: GlobalSetting
@@ -95,15 +95,15 @@ class ScriptIndex:
 
     def __init__(self, parsed: ParsedScript) -> None:
         self.defines = parsed.source.defines
-        self.settings: list[IndexedSetting] = []
+        self.settings: list[ScriptSetting] = []
         self.custom_parameters: list[GlobalSetting] = []
         self.is_complete = not any(route.syntax_error for route in parsed.blocks)
         self.has_myself = False
         self.strings: list[str] = []
         self.patterns: list[str] = []
         self._values_by_parameter: dict[str, list[str]] = {}
-        self._calls_by_name: dict[str, list[IndexedCall]] = {}
-        self._assignments: list[IndexedAssignment] = []
+        self._calls_by_name: dict[str, list[ScriptFunctionCall]] = {}
+        self._assignments: list[ScriptAssignment] = []
         self._uses_by_variable: dict[ParsedVariable, set[str]] = {}
         for setting in parsed.settings:
             self._add_setting(setting)
@@ -111,15 +111,17 @@ class ScriptIndex:
             for statement in nested_statements(route.body):
                 self._add_statement(statement, route)
 
-    def calls(self, *names: str) -> list[IndexedCall]:
+    def find_function_calls(self, *names: str) -> list[ScriptFunctionCall]:
         """Return all calls of these functions."""
         return [call for name in names for call in self._calls_by_name.get(name, ())]
 
-    def calls_matching(self, name_regex: str) -> list[IndexedCall]:
+    def calls_matching(self, name_regex: str) -> list[ScriptFunctionCall]:
         """Return all calls of the functions whose whole name matches a regular expression."""
-        return self.calls(*(name for name in self._calls_by_name if re.fullmatch(name_regex, name)))
+        return self.find_function_calls(
+            *(name for name in self._calls_by_name if re.fullmatch(name_regex, name))
+        )
 
-    def loads(self, *modules: str) -> bool:
+    def loads_any_module(self, *modules: str) -> bool:
         """Return True if the script loads any of these modules."""
         return any(f"{module}.so" in self._values_by_parameter for module in modules)
 
@@ -132,30 +134,34 @@ class ScriptIndex:
         if it has something that older versions do not accept, and otherwise None.
         """
         for is_old, settings, variables in _OPENSIPS_VERSION_EVIDENCE:
-            if any(map(self.parameter_values, settings.split())) or self.reads(*variables.split()):
+            if any(map(self.parameter_values, settings.split())) or self.find_variable_reads(
+                *variables.split()
+            ):
                 return is_old
         return None
 
-    def is_treated_as_before_opensips_3_1(self) -> bool:
+    def assumes_opensips_older_than_3_1(self) -> bool:
         """Return True if the policy follows OpenSIPS before 3.1. If the script does not prove its
         version, the older setting name `listen` decides.
         """
         is_old = self.is_before_opensips_3_1()
         return bool(self.parameter_values("listen")) if is_old is None else is_old
 
-    def reads(self, *variable_classes: str, with_logs: bool = True) -> list[ParsedVariable]:
+    def find_variable_reads(
+        self, *variable_classes: str, include_log_statements: bool = True
+    ) -> list[ParsedVariable]:
         """Return the distinct variables of these classes, such as "avp" or "rU", that occur in an
         expression, a string, or another variable's name, index or transformation. Without
         classes, return all variables.
 
         A variable that a function takes as its output argument counts as well. With
-        `with_logs=False`, variables that only log messages contain are left out.
+        `include_log_statements=False`, variables that only log messages contain are left out.
         """
         return [
             variable
             for variable, uses in self._uses_by_variable.items()
             if (not variable_classes or variable.variable_class in variable_classes)
-            and (with_logs or uses != {USE_IN_LOG})
+            and (include_log_statements or uses != {USE_IN_LOG})
         ]
 
     def uses_of(self, variable: str) -> set[str]:
@@ -168,13 +174,13 @@ class ScriptIndex:
         )
         return set[str]().union(*found)
 
-    def assignments(self, *variable_classes: str) -> list[IndexedAssignment]:
+    def assignments(self, *variable_classes: str) -> list[ScriptAssignment]:
         """Return all assignments to variables of these classes."""
         return [
             each for each in self._assignments if each.variable.variable_class in variable_classes
         ]
 
-    def assignments_to(self, variable: str) -> list[IndexedAssignment]:
+    def assignments_to(self, variable: str) -> list[ScriptAssignment]:
         """Return all assignments to one variable, such as "$var(flags)", with any index."""
         key = _variable_key(self._parse_variable(variable))
         return [each for each in self._assignments if _variable_key(each.variable) == key]
@@ -209,14 +215,14 @@ class ScriptIndex:
             values = {setting.name: first}
         for name, text in values.items():
             value = normalize_bool_or_hex_setting(text)
-            self.settings.append(IndexedSetting(setting, name, value))
+            self.settings.append(ScriptSetting(setting, name, value))
             self._values_by_parameter.setdefault(name, []).append(value)
 
     def _add_statement(self, statement: Statement, route: RouteBlock) -> None:
         if isinstance(statement, AssignStatement):
             target = self._parse_variable(format_expression(statement.target))
             text = expression_text(statement.value, self.defines)
-            self._assignments.append(IndexedAssignment(target, text, route, statement))
+            self._assignments.append(ScriptAssignment(target, text, route, statement))
             self._add_reads(f"{target.argument} {target.subscript}")
         labels = [label for labels, _ in getattr(statement, "cases", ()) for label in labels]
         if test := getattr(statement, "test", None):
@@ -228,9 +234,9 @@ class ScriptIndex:
     def _add_expression(
         self, value: Expression, route: RouteBlock, use: str = USE_AS_VALUE
     ) -> None:
-        if isinstance(value, Call):
+        if isinstance(value, FunctionCall):
             texts = tuple(expression_text(each, self.defines) for each in value.arguments)
-            call = IndexedCall(value.name, texts, route, value)
+            call = ScriptFunctionCall(value.name, texts, route, value)
             self._calls_by_name.setdefault(value.name, []).append(call)
             if value.name in LOG_FUNCTIONS:
                 self._add_reads(" ".join(texts), USE_IN_LOG)

@@ -24,7 +24,7 @@ from workers.convert.output.report import (
     ReportCollector,
 )
 from workers.convert.script.grammar import GlobalSetting
-from workers.convert.script.index import IndexedSetting, ScriptIndex
+from workers.convert.script.index import ScriptIndex, ScriptSetting
 from workers.convert.script.reading import normalize_bool_or_hex_setting
 from workers.convert.settings.converters import (
     SETTING_CONVERTER_BY_CONVERSION_KIND,
@@ -135,7 +135,7 @@ class SettingsBuilder:
                 return f"belongs to the decision on the line that loads {loading}"
         return ""
 
-    def _add_default_values(self) -> list[IndexedSetting]:
+    def _add_default_values(self) -> list[ScriptSetting]:
         """Add and return the original server's defaults for the module parameters that the script
         does not set. The report attributes each default to its module's `loadmodule` line.
         """
@@ -148,12 +148,12 @@ class SettingsBuilder:
             defaults["dispatcher.list_file"] = "dispatcher.list"
         defaults["uac_registrant.db_url"] = values.get("db_default_url")
         lines = {name: setting for setting, name, _ in self.script.settings}
-        added: list[IndexedSetting] = []
+        added: list[ScriptSetting] = []
         for name, default in defaults.items():
             line = lines.get(f"{name.partition('.')[0]}.so")
             if line and default and name not in values and not self._unmet_precondition(name):
                 values[name] = default
-                added.insert(0, IndexedSetting(line, name, default))
+                added.insert(0, ScriptSetting(line, name, default))
         return added
 
     def _unmet_precondition(self, name: str) -> str:
@@ -244,7 +244,9 @@ class SettingsBuilder:
     def _is_flag_set(self, flag: str) -> bool:
         if not self.script.is_complete or self.script.assignments("mf", "mF"):
             return True
-        arguments = {call.constant() for call in self.script.calls("setflag")}
+        arguments = {
+            call.constant_argument() for call in self.script.find_function_calls("setflag")
+        }
         return any(text is None or self.script.resolve_defines(text) == flag for text in arguments)
 
     def _report_setting_conversion_result(

@@ -297,10 +297,10 @@ def _report_module_variable(builder: SettingsBuilder, name: str, value: str) -> 
         re.match(r"\$(?!\(?(?:x?avp|var)\()", value)  # such as $fU, which needs no assignment
         or wanted in re.findall(r"\w+", loaded.lower())
         or is_among(each.variable for each in script.assignments(*classes))
-        or is_among(script.reads(*classes, with_logs=False))
+        or is_among(script.find_variable_reads(*classes, include_log_statements=False))
     ):
         builder.report_setting_needs_review(text)
-    elif is_among(script.reads(*classes)):
+    elif is_among(script.find_variable_reads(*classes)):
         builder.report_setting_needs_review(text, SEVERITY_MINOR)
     else:
         builder.report_setting_has_no_effect("no route uses this variable")

@@ -201,7 +201,9 @@ def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str)
     The WebSocket ports are taken from the `$Rp != PORT` tests in the route with the handshake.
     Without such a test, the listeners are converted only if they all have the same port.
     """
-    route = next((call.route for call in builder.script.calls("ws_handle_handshake")), None)
+    route = next(
+        (call.route for call in builder.script.find_function_calls("ws_handle_handshake")), None
+    )
     statements = nested_statements(route.body if route else [])
     conditions = (format_expression(each.test) for each in statements if hasattr(each, "test"))
     tests = re.findall(r'\$Rp != "?(\w+)', " ".join(conditions).partition("ws_handle_handshake")[0])

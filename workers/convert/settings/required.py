@@ -51,7 +51,7 @@ def add_required_settings(
     _add_sqlite_if_only_redis(builder)
     for table, is_used in (
         ("address", re.search(r"\.(?:check_source_address\(|source_group)", policy)),
-        ("domain", builder.script.loads("domain")),
+        ("domain", builder.script.loads_any_module("domain")),
     ):
         if is_used:
             note = "the original does not start without them"
@@ -73,7 +73,9 @@ def add_required_settings(
         builder.set_setting("[dialog] enabled", True)
     _track_only_created_dialogs(builder, policy)
     _trust_own_addresses_in_flood_guard(builder)
-    if builder.script.calls("forward") and not builder.script.calls_matching("t_relay.*"):
+    if builder.script.find_function_calls("forward") and not builder.script.calls_matching(
+        "t_relay.*"
+    ):
         builder.set_setting("[routing] forward_503", True, "forward() was stateless")
     ring_seconds = builder.get_setting("routing", "answer_seconds")
     # Only Kamailio has a second limit, max_inv_lifetime.
@@ -99,7 +101,9 @@ def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
     """
     needs_dialog = r'anchor_media|b2bua\(|hide_topology|_profile\(|"load_balancer|"route_params"'
     is_needed = builder.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
-    is_tested = builder.script.calls("is_known_dlg", "match_dialog", "validate_dialog")
+    is_tested = builder.script.find_function_calls(
+        "is_known_dlg", "match_dialog", "validate_dialog"
+    )
     if is_tested and not is_needed:
         note = "the script decides which calls are tracked"
         builder.set_setting("[dialog] automatic", False, note)

@@ -18,7 +18,11 @@ from workers.convert.compare.comparison import (
     find_opensips_modules,
     find_peer_addresses,
 )
-from workers.convert.compare.isolated_network import SocketNetwork, run_isolated, running_server
+from workers.convert.compare.isolated_network import (
+    SimulatedPeerSockets,
+    run_isolated,
+    running_server,
+)
 from workers.convert.compare.scenarios import (
     PHONE_HOSTS,
     CapturedMessage,
@@ -77,7 +81,7 @@ def fill_database(database: sqlite3.Connection, case: Case) -> None:
     database.executescript(";".join(["BEGIN", *statements, "COMMIT"]))
 
 
-class PolledNetwork(SocketNetwork):
+class PolledNetwork(SimulatedPeerSockets):
     """Asks the server whether it is idle, instead of waiting for silence."""
 
     idle_timeout_s = 0.0

@@ -5,7 +5,7 @@ import hashlib
 
 import pytest
 
-from proxy.api.public.snapshot import snapshot_from_message
+from proxy.api.public.message_snapshot import snapshot_from_message
 from proxy.errors import ConfigError
 from proxy.sip.message import parse
 from tests.support.decorated_policies import (

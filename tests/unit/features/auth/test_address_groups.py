@@ -169,7 +169,7 @@ def test_invalid_row_is_reported(row, reason):
 
 def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
     rows = [[b"9", b"198.51.100.%d" % (n % 250), None, None, None, None, None] for n in range(900)]
-    steps = groups.replace_rules_in_steps(rows)
+    steps = groups.load_rows_incrementally(rows)
     seen = [groups.group_id_for_address(parse_address(b"198.51.100.77", 1)) for _ in steps]
     assert (len(seen), set(seen)) == (4, {-1})
     assert groups.group_id_for_address(parse_address(b"198.51.100.77", 1)) == 9

@@ -88,15 +88,15 @@ def test_short_secret_is_rejected():
 def test_retransmission_hash_cannot_be_forged_without_secret():
     """A replay with the same hash as the original would count as a retransmission."""
     source, other_source = b"192.0.2.1:5060", b"192.0.2.2:5060"
-    twin = nonces(1).retransmission_hash(b"REGISTER", source)
-    assert nonces(2).retransmission_hash(b"REGISTER", source) == twin, (
+    twin = nonces(1).hash_datagram_and_source(b"REGISTER", source)
+    assert nonces(2).hash_datagram_and_source(b"REGISTER", source) == twin, (
         "every worker must compute the same hash"
     )
     others = {
-        nonces(1, SECRET + b"!").retransmission_hash(b"REGISTER", source),
-        nonces(1).retransmission_hash(b"REGISTER", other_source),
-        nonces(1).retransmission_hash(b"REGISTER ", source),
-        nonces(1).retransmission_hash(b"REGISTER" + source, b""),
+        nonces(1, SECRET + b"!").hash_datagram_and_source(b"REGISTER", source),
+        nonces(1).hash_datagram_and_source(b"REGISTER", other_source),
+        nonces(1).hash_datagram_and_source(b"REGISTER ", source),
+        nonces(1).hash_datagram_and_source(b"REGISTER" + source, b""),
     }
     assert len(others) == 4
     assert twin not in others
@@ -106,13 +106,13 @@ def test_retransmission_hash_covers_every_byte():
     """Otherwise a replay with another Contact would pass as a retransmission."""
     issuer, data, source = nonces(), bytes(range(70)), b"192.0.2.1:5060"
     others = [data[:at] + b"\xff" + data[at + 1 :] for at in range(len(data))]
-    marks = {issuer.retransmission_hash(variant, source) for variant in (data, *others)} | {
-        issuer.retransmission_hash(data, b"192.0.2.1:5")
+    marks = {issuer.hash_datagram_and_source(variant, source) for variant in (data, *others)} | {
+        issuer.hash_datagram_and_source(data, b"192.0.2.1:5")
     }
     assert len(marks) == len(data) + 2
-    assert issuer.retransmission_hash(bytes(data), source) == nonces().retransmission_hash(
-        data, source
-    )
+    assert issuer.hash_datagram_and_source(
+        bytes(data), source
+    ) == nonces().hash_datagram_and_source(data, source)
 
 
 @pytest.mark.parametrize("node", [0, 7])

@@ -24,8 +24,8 @@ class RacingCacheTable(QueryCacheTable):
     FILE_TYPE_TAG = b"answers"
     times = 0
 
-    def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-        snapshot = super().read_with_commit_stamp(key)
+    def read_with_cas_token(self, key: bytes) -> tuple[bytes | None, int]:
+        snapshot = super().read_with_cas_token(key)
         if self.times:
             self.times -= 1
             assert self.commit(key, snapshot[1], b"\1" + bytes(8), NOW, 0)
@@ -87,21 +87,22 @@ def test_concurrently_written_entry_is_still_replaced(cache):
 
 def test_only_one_process_queries_at_a_time(cache):
     seen = cache.get_result(b"bob")  # seen by several processes at once
-    assert [cache.try_reserve_database_lookup(b"bob", seen, NOW) for _ in "abc"] == [
+    assert [cache.try_lock_key_for_database_query(b"bob", seen, NOW) for _ in "abc"] == [
         True,
         False,
         False,
     ]
     for since, may in ((2, False), (3, True)):
         assert (
-            cache.try_reserve_database_lookup(b"bob", cache.get_result(b"bob"), NOW + since) == may
+            cache.try_lock_key_for_database_query(b"bob", cache.get_result(b"bob"), NOW + since)
+            == may
         )
     fill_with_unknown_users(cache)
     for _ in range(2):  # the pending query cannot be recorded, so each process queries
-        assert cache.try_reserve_database_lookup(b"eve", cache.get_result(b"eve"), NOW)
+        assert cache.try_lock_key_for_database_query(b"eve", cache.get_result(b"eve"), NOW)
     cache.store_result(b"alice", RESULT_FOUND, b"her hashes", NOW)
     assert [
-        cache.try_reserve_database_lookup(b"alice", cache.get_result(b"alice"), NOW + 450)
+        cache.try_lock_key_for_database_query(b"alice", cache.get_result(b"alice"), NOW + 450)
         for _ in "ab"
     ] == [
         True,
@@ -122,7 +123,7 @@ def test_entry_with_one_second_ttl_is_queried_again_after_expiry(cache, state):
     short_ttl_cache = UserCache(cache.table, ttl=1, negative_ttl=1, max_age_while_db_down_s=60)
     short_ttl_cache.store_result(b"bob", state, b"", NOW)
     reservations = [
-        short_ttl_cache.try_reserve_database_lookup(
+        short_ttl_cache.try_lock_key_for_database_query(
             b"bob", short_ttl_cache.get_result(b"bob"), NOW + since
         )
         for since in (0, 1, 1, 2)
@@ -134,19 +135,19 @@ def test_usable_entry_does_not_expire_from_table(cache):
     cache.store_result(b"bob", RESULT_FOUND, b"", NOW)
     cache.store_result(b"eve", RESULT_NOT_FOUND, b"", NOW)
     for since, seconds in ((3, 30), (27, 30), (30, 33)):  # while a query is pending
-        assert cache.try_reserve_database_lookup(b"eve", cache.get_result(b"eve"), NOW + since)
+        assert cache.try_lock_key_for_database_query(b"eve", cache.get_result(b"eve"), NOW + since)
         assert cache.table.expires_at(b"eve") == NOW + seconds
-    assert cache.try_reserve_database_lookup(b"carol", cache.get_result(b"carol"), NOW)
+    assert cache.try_lock_key_for_database_query(b"carol", cache.get_result(b"carol"), NOW)
     assert [cache.table.expires_at(name) - NOW for name in (b"bob", b"carol")] == [86_400, 3]
-    assert cache.table.statistics_total == 2, (
+    assert cache.table.total_item_count == 2, (
         "a pending query counts too, because its name may be made up"
     )
 
 
 def test_corrupt_entry_is_treated_as_missing(cache):
     for payload in (b"", b"\1short", bytes(20), b"\4" * 20):
-        commit_stamp = cache.table.read_with_commit_stamp(b"bob")[1]
-        cache.table.commit(b"bob", commit_stamp, payload, NOW, 0)
+        cas_token = cache.table.read_with_cas_token(b"bob")[1]
+        cache.table.commit(b"bob", cas_token, payload, NOW, 0)
         assert cache.get_result(b"bob").lookup_status == RESULT_PENDING
 
 
@@ -177,7 +178,7 @@ def test_user_is_still_queried_when_cache_is_full(cache):
     for n in range(2 * CAPACITY):
         cache.store_result(b"user %d" % n, RESULT_FOUND, b"", NOW)
     for _ in range(2):
-        assert cache.try_reserve_database_lookup(b"bob", cache.get_result(b"bob"), NOW)
+        assert cache.try_lock_key_for_database_query(b"bob", cache.get_result(b"bob"), NOW)
 
 
 def test_busy_lock_causes_extra_query_but_no_error(cache):
@@ -185,7 +186,7 @@ def test_busy_lock_causes_extra_query_but_no_error(cache):
     cache.store_result(b"bob", RESULT_FOUND, b"old", NOW)
     hashed = table.hash_key(b"bob")
     table.lock_stripe(hashed & table.lock_stripe_mask)
-    assert cache.try_reserve_database_lookup(b"bob", cache.get_result(b"bob"), NOW + 450)
+    assert cache.try_lock_key_for_database_query(b"bob", cache.get_result(b"bob"), NOW + 450)
     assert (
         cache.store_result(b"bob", RESULT_FOUND, b"new", NOW + 450),
         cache.invalidate(b"bob"),

@@ -90,7 +90,7 @@ def test_expiring_entry_is_refreshed_by_one_worker(workers):
             users.mark_db_down() if seconds == 200 else users.mark_db_up()
             world.wait(seconds)
             assert users.get_cached(
-                world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
+                world.auth.build_subscriber_query(b"alice", b"example.com", b"example.com")
             )
     assert len(workers[0].database.queries) == 3
 
@@ -278,7 +278,7 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
 
 def test_database_counts_as_slow_not_down_while_it_responds(workers):
     users = workers[0].auth.user_lookup
-    query = users.worker.features[Authentication].subscriber_query(
+    query = users.worker.features[Authentication].build_subscriber_query(
         b"alice", b"example.com", b"example.com"
     )
     users.mark_db_up()
@@ -328,7 +328,7 @@ def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Pat
     """At startup the storage process preloads all users without notifying the workers."""
     world = AuthWorld(tmp_path)
     users = world.auth.user_lookup
-    query = world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
+    query = world.auth.build_subscriber_query(b"alice", b"example.com", b"example.com")
     assert users.get_cached(query) is None
     users.user_cache.store_result(query.cache_key, RESULT_FOUND, b"password", world.worker.wall)
     with pytest.raises(StopIteration) as stopped:

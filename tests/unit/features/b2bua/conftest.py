@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import decode_dialog_record
-from proxy.dialog.fields import copy_with_extension_field
+from proxy.dialog.fields import copy_with_optional_field
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, parse_sdp
 from tests.support.b2bua.blind_transfer import assert_sessions_continue
@@ -58,7 +58,7 @@ def recording_of(harness: Harness) -> list[str]:
     for key, payload in harness.world.dialog_table.scan(0, 99)[0]:
         printable = payload
         for binary_field in (b"branches", b"response"):
-            printable = copy_with_extension_field(printable, binary_field, b"")
+            printable = copy_with_optional_field(printable, binary_field, b"")
         record = decode_dialog_record(key, printable)
         for part in (record, *record.callees):
             lines.append(f"{'dialog' if part is record else 'leg'} {record.did}")

@@ -94,7 +94,7 @@ def test_target_gets_privacy_and_forwarding_history(tmp_path):
     ]
     harness.target.received.clear()
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
         transferred_call_key(harness)
     )
     harness.advance(0.1)
@@ -166,7 +166,7 @@ def test_consulted_target_without_usable_offer_gets_one(tmp_path, status, more, 
     if crashes:
         harness.world.start_worker()
         for key, _ in harness.world.dialog_table.scan(0, 9)[0]:
-            harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(key)
+            harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(key)
         harness.advance(0.1)
     assert media_of(third.last("INVITE").body) == media_of(CARRIER_SDP)
     harness.answer(third, TARGET_SDP)

@@ -21,7 +21,7 @@ from tests.support.b2bua.transferor_phone import SDP
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.calls.policies import transfer_music_renegotiate, with_registrar
 from tests.support.features.blf_harness import DeskPhone, Harness
-from workers.control.commands.b2b import ClickToDialParty, create_originated_call
+from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
 
 MUSIC = build_sdp(7000, "0", host="192.0.2.9")
 
@@ -345,7 +345,7 @@ def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
     if step == "heard":
         harness.new_methods(carrier)
         harness.world.start_worker()
-        harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+        harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
             transferred_call_key(harness)
         )
         harness.advance(1)
@@ -370,10 +370,10 @@ class ClickToDial(Harness):
             for name in (b"101", b"102")
         ]
         tracker = self.world.bridged_calls.dialog_tracker
-        dialog = create_originated_call(
+        dialog = create_click_to_dial_dialog(
             tracker, *both, {}, (b"one", b"two"), renegotiate=renegotiates
         )
-        self.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+        self.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
         self.advance()
         self.answer(self.first, own)
 
@@ -450,7 +450,7 @@ def test_replacement_worker_accepts_answer_of_second_party(tmp_path):
     harness = ClickToDial(tmp_path)
     first, second = harness.first, harness.second
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
         transferred_call_key(harness)
     )
     harness.advance()

@@ -5,7 +5,7 @@ import pytest
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE, PARKED_CALLS_PROFILE
-from proxy.features.b2bua.local_leg import free_parking_slot
+from proxy.features.b2bua.local_leg import release_parking_slot
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer
 from proxy.features.b2bua.parking import uri_of_user_who_parked
 from proxy.sip.message import Message
@@ -101,7 +101,7 @@ def test_replacement_worker_continues_retrieval(tmp_path):
     keys = [key for key, _ in harness.world.dialog_table.scan(0, 9)[0]]
     harness.world.start_worker()
     for key in keys:
-        harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(key)
+        harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(key)
     harness.advance(1)
     harness.answer(harness.carrier, CARRIER_SDP)
     assert harness.received_methods(harness.desk) == []
@@ -433,5 +433,5 @@ def test_leaving_a_slot_keeps_other_profiles(tmp_path):
     dialog = harness.world.bridged_calls.load_dialog(key)
     assert dialog.join_profile(GATEWAY_CALLS_PROFILE, b"carrier", 0)
     assert dialog.join_profile(PARKED_CALLS_PROFILE, b"702@example.com", 1)
-    free_parking_slot(dialog)
+    release_parking_slot(dialog)
     assert dialog.profiles() == [(GATEWAY_CALLS_PROFILE, b"carrier")]

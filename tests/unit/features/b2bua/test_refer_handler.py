@@ -39,7 +39,9 @@ def test_transferor_authenticates_and_is_billed(tmp_path, from_address):
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (b"alice@example.com",) * 2
     call.kit.world.start_worker()
-    call.kit.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(call.records()[0].key)
+    call.kit.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
+        call.records()[0].key
+    )
     assert str(call.kit.advance(0)[-1]) == str(invite)
     assert call.records()[-1].forwarded_by == b"alice@example.com", (
         "stored for a restarted worker too"

@@ -10,7 +10,7 @@ from proxy.dialog.bridge import (
     STEP_CALLING_TARGET,
     CallPartyReference,
     TransferState,
-    mark_party_as_departed,
+    mark_party_as_having_left,
     store_transfer_state,
 )
 from proxy.dialog.record import find_leg_offset
@@ -86,7 +86,7 @@ def withhold(record) -> None:
         (withhold, True),
         (lambda record: store_transfer_state(record, TransferState(STEP_CALLING_TARGET)), False),
         (
-            lambda record: mark_party_as_departed(
+            lambda record: mark_party_as_having_left(
                 record, CallPartyReference(record.key, b"", b"", True)
             ),
             False,
@@ -99,7 +99,7 @@ def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, supp
         call.kit.register("sip:alice@example.com", contact)
     world, (record,) = call.kit.world, call.records()
     dialog = world.bridged_calls.load_dialog(record.key)
-    assert dialog.edit_record(lambda record: not change(record))
+    assert dialog.modify_record(lambda record: not change(record))
     dialog.callee_leg_offset, dialog.from_caller = (
         find_leg_offset(dialog.encoded_record, record.callees[0].tag),
         False,

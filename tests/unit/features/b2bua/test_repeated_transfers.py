@@ -77,7 +77,7 @@ def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, worker_sur
     for _ in range(4):
         harness.world.start_worker()
         for _ in range(1 + worker_survives):
-            harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+            harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
                 transferred_call_key(harness)
             )
             harness.advance()
@@ -100,14 +100,14 @@ def complete_transfer(directory, policy=None):
 def test_replacement_worker_ends_other_bridged_leg(tmp_path):
     harness, call = complete_transfer(tmp_path)
     assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(call.key)
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(call.key)
     harness.advance()
     assert harness.new_methods(harness.carrier) == ["BYE"]
 
 
 def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
     harness, call = complete_transfer(tmp_path)
-    assert call.edit_record(lambda record: not setattr(record, "dialog_id_serial_number", 99))
+    assert call.modify_record(lambda record: not setattr(record, "dialog_id_serial_number", 99))
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
     assert harness.new_methods(harness.target) == []
 
@@ -162,7 +162,7 @@ def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     """They are also no longer needed once the call that carried the REFER has ended."""
     harness, Harness.last = BlindTransfer(tmp_path), None
     bridged_calls, key = harness.world.bridged_calls, transferred_call_key(harness)
-    assert bridged_calls.get_or_create_transfer(key).set_fields_in_transfer_state(
+    assert bridged_calls.get_or_create_transfer(key).set_stored_fields(
         step=step or STEP_CALLING_TARGET, target_call_key=b"new", moh_call_key=b"music"
     )
     assert step or bridged_calls.load_dialog(key).end(
@@ -252,7 +252,7 @@ def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
         transferred_call_key(harness)
     )
     harness.advance()
@@ -268,9 +268,7 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     harness = BlindTransfer(tmp_path)
     harness.answer(harness.target, TARGET_SDP)
     bridged_calls, key = harness.world.bridged_calls, transferred_call_key(harness)
-    assert bridged_calls.get_or_create_transfer(key).set_fields_in_transfer_state(
-        step=STEP_BRIDGING_CALLS
-    )
+    assert bridged_calls.get_or_create_transfer(key).set_stored_fields(step=STEP_BRIDGING_CALLS)
     ended = bridged_calls.load_dialog(
         (key, read_transfer_state(bridged_calls.load_dialog(key).encoded_record).target_call_key)[
             ends
@@ -362,7 +360,7 @@ def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
 def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
     harness, call = complete_transfer(tmp_path)
     bridged_calls, third, Harness.last = harness.world.bridged_calls, harness.target, None
-    other = bridged_calls.find_bridged_dialog(call).key
+    other = bridged_calls.find_dialog_bridged_to(call).key
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     for step in (
         STEP_CALLING_TARGET,
@@ -372,9 +370,7 @@ def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
         STEP_CALLS_BRIDGED,
         STEP_TRANSFER_FAILED,
     ):
-        assert bridged_calls.get_or_create_transfer(call.key).set_fields_in_transfer_state(
-            step=step
-        )
+        assert bridged_calls.get_or_create_transfer(call.key).set_stored_fields(step=step)
         assert bridged_calls.is_being_transferred(other) == (
             step in (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET, STEP_BRIDGING_CALLS)
         )

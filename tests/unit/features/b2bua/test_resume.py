@@ -7,7 +7,7 @@ from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
     CallPartyReference,
     TransferState,
-    mark_party_as_departed,
+    mark_party_as_having_left,
     store_transfer_state,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -27,7 +27,7 @@ from tests.support.calls.bench import request
 from tests.support.calls.flow import Flow
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.calls.world import World
-from workers.control.commands.b2b import ClickToDialParty, create_originated_call
+from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -42,11 +42,11 @@ def test_billed_account_carries_over_to_new_call(payer):
     bridged_calls = call.kit.world.bridged_calls
     dialog = bridged_calls.load_dialog(before.key)
     if payer != b"alice@example.com":  # this user's phone had forwarded the call
-        assert dialog.edit_record(lambda record: setattr(record, "forwarded_by", payer) is None)
+        assert dialog.modify_record(lambda record: setattr(record, "forwarded_by", payer) is None)
     callee = CallPartyReference(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     (invite,) = call.kit.world.collect_sent_messages()
     assert str(invite) == "198.51.100.9:5060 INVITE sip:0900@198.51.100.9"
     assert invite.header("From").startswith("<sip:alice@example.com>;tag=")
@@ -54,7 +54,7 @@ def test_billed_account_carries_over_to_new_call(payer):
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (payer, b"b2b_bridge")
     call.kit.world.start_worker()
-    call.kit.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    call.kit.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     assert str(call.kit.world.collect_sent_messages()[0]) == str(invite)
     assert call.kit.world.count("sipherd:transfers") == 1
 
@@ -92,13 +92,13 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
         b"chance",
         b"b2b_bridge",
     )
-    assert dialog.edit_record(
+    assert dialog.modify_record(
         lambda record: not setattr(record, "forwarded_by", b"a@b@example.com")
     )
-    assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
-    payer = resume.billed_user_for_transfer_command(
+    payer = resume.find_user_to_bill_for_transfer(
         flow.world.worker, [(dialog.record(), transfer_state.transferor_endpoint(dialog.key))]
     )
     assert (payer.name, payer.domain) == (b"a@b", b"example.com")
@@ -113,8 +113,8 @@ def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     transfer_state = make_server_initiated_transfer(
         CallPartyReference(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
     )
-    assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    flow.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    flow.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     assert (
         flow.world.bridged_calls.load_dialog(transfer_state.target_call_key).record().forwarded_by
         == b"bob@example.com"
@@ -127,13 +127,13 @@ def test_unauthenticated_from_identity_is_not_billed():
     (before,) = call.records()
     bridged_calls = call.kit.world.bridged_calls
     dialog = bridged_calls.load_dialog(before.key)
-    assert dialog.edit_record(
+    assert dialog.modify_record(
         lambda record: setattr(record, "flags", record.flags & ~FLAG_CALLER_AUTHENTICATED) is None
     )
     callee = CallPartyReference(dialog.key, dialog.did, before.callees[0].tag, False)
     transfer_state = make_server_initiated_transfer(callee, ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.edit_record(lambda record: store_transfer_state(record, transfer_state) is None)
-    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    assert dialog.modify_record(lambda record: store_transfer_state(record, transfer_state) is None)
+    bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     assert call.kit.world.collect_sent_messages() == []
 
 
@@ -143,8 +143,8 @@ def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
     endpoint = CallPartyReference(record.key, b"", b"b", is_caller)
-    user = resume.billed_user_for_transfer_command(
-        PolicyKit().world.worker, [(record, endpoint.other_party_endpoint), (record, endpoint)]
+    user = resume.find_user_to_bill_for_transfer(
+        PolicyKit().world.worker, [(record, endpoint.opposite_party), (record, endpoint)]
     )
     assert user.aor == b"bob@example.com"
 
@@ -166,8 +166,8 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
         "the same transfer may claim it again after a worker crash"
     )
     assert not request_target_offer(bridged_calls, b"another call", transfer_state, b"", b"")
-    assert bridged_calls.load_dialog(before.key).edit_record(
-        lambda record: mark_party_as_departed(record, caller, caller) is None
+    assert bridged_calls.load_dialog(before.key).modify_record(
+        lambda record: mark_party_as_having_left(record, caller, caller) is None
     )
     assert not request_target_offer(bridged_calls, b"a call", transfer_state, b"", b"")
 
@@ -198,7 +198,7 @@ def test_transferee_is_not_moved_into_ended_call():
             False,
         ),
         (
-            lambda record, leg: mark_party_as_departed(
+            lambda record, leg: mark_party_as_having_left(
                 record, CallPartyReference(b"", b"", leg.tag, True)
             ),
             False,
@@ -211,7 +211,7 @@ def test_consultation_call_must_be_live_and_include_transferor(change, expected)
     call = Call()
     (before,) = call.records()
     bridged_calls, (leg,) = call.kit.world.bridged_calls, before.callees
-    assert bridged_calls.load_dialog(before.key).edit_record(
+    assert bridged_calls.load_dialog(before.key).modify_record(
         lambda record: not change(record, record.callees[0])
     )
     name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
@@ -227,10 +227,10 @@ def test_first_party_may_ring_for_a_minute():
     kit = Call().kit
     bridged_calls = kit.world.bridged_calls
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(
+    dialog = create_click_to_dial_dialog(
         bridged_calls.dialog_tracker, *both, {b"ticket": b"17"}, (b"one", b"two")
     )
-    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     (invite,) = kit.world.collect_sent_messages()
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     kit.answer(invite, 180)
@@ -256,8 +256,8 @@ def test_local_party_of_the_two_is_billed(first):
     kit = Call().kit
     bridged_calls = kit.world.bridged_calls
     both = ClickToDialParty(first, b""), ClickToDialParty(b"sip:c%61rol@192.0.2.100", b"")
-    dialog = create_originated_call(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
-    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    dialog = create_click_to_dial_dialog(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
+    bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     invites = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
     assert [*map(str, kit.world.collect_sent_messages())] == invites * (first == ABROAD)
     assert bridged_calls.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
@@ -272,8 +272,8 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, methods):
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     bridged_calls, servers = kit.world.bridged_calls, kit.world.transaction_and_timer_counts()[0]
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
-    bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
+    dialog = create_click_to_dial_dialog(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
+    bridged_calls.in_dialog_sender.send_due_requests_for_dialog(dialog.key)
     (invite,) = kit.world.collect_sent_messages()
     sent = kit.answer(invite, status) + kit.advance(1)
     assert [datagram.message.method for datagram in sent][: len(methods)] == methods
@@ -294,7 +294,7 @@ def test_worker_that_owns_call_is_notified_to_continue():
     kit = Call().kit
     bridged_calls, worker = kit.world.bridged_calls, kit.world.worker
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = create_originated_call(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
+    dialog = create_click_to_dial_dialog(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two"))
     handed_over: list[tuple[int, bytes, bytes]] = []
     worker.hand_over_to_call_id_owner = lambda *notice: not handed_over.append(notice)
     bridged_calls.notify_owning_worker(dialog.key)
@@ -318,13 +318,13 @@ def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
     kit = Call().kit
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     key, invites = (
-        create_originated_call(
+        create_click_to_dial_dialog(
             kit.world.bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")
         ).key,
         [],
     )
     for _ in range(5):
-        kit.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(key)
+        kit.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(key)
         invites.append(
             any(
                 datagram.line.startswith("INVITE") for datagram in kit.world.collect_sent_messages()
@@ -370,7 +370,7 @@ def test_account_billed_for_either_bridged_leg_is_used():
         for dialog_record in (first, second)
     ]
     assert (
-        resume.billed_user_for_transfer_command(PolicyKit().world.worker, parties).aor
+        resume.find_user_to_bill_for_transfer(PolicyKit().world.worker, parties).aor
         == b"bob@example.com"
     )
 

@@ -11,7 +11,7 @@ from tests.support.b2bua.transferor_phone import SDP, Phone
 from tests.support.b2bua.transferred_dialog import transferred_call_key
 from tests.support.features.blf_calls import answer, ring
 from tests.support.features.blf_harness import DeskPhone, Harness
-from workers.control.commands.b2b import ClickToDialParty, create_originated_call
+from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
 
 OFFER_SDP = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"
 
@@ -44,7 +44,7 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
         with pytest.raises(Killed):
             harness.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
         transferred_call_key(harness)
     )
     harness.deliver(harness.world.collect_sent_messages())
@@ -71,10 +71,10 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
         patch.setattr("proxy.features.b2bua.refer_handler.reusable_sdp_offer", die)
         if is_command:
             both = [ClickToDialParty(uri.encode(), b"") for uri in (first.contact, third.aor)]
-            create_originated_call(
+            create_click_to_dial_dialog(
                 harness.world.bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")
             )
-            harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+            harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
                 transferred_call_key(harness)
             )
             harness.advance()
@@ -86,7 +86,7 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
             harness.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
         harness.advance()
     harness.world.start_worker()
-    harness.world.bridged_calls.in_dialog_sender.run_pending_dialog_actions(
+    harness.world.bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
         transferred_call_key(harness)
     )
     harness.advance(1)

@@ -8,7 +8,7 @@ from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.features.auth.authentication import Authentication
 from proxy.limits import bounds
 from proxy.limits.bounds import MAX_BLF_WATCHERS_PER_USER
-from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
+from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
@@ -154,7 +154,7 @@ def test_reloaded_calls_are_tracked_and_only_watched_ones_are_pinged(tmp_path):
     assert calls.find_calls_of_user(b"102@example.com", {}) == []
     for key, payload in harness.world.dialog_table.scan(0, 9)[0]:
         harness.notifier.on_call_change(calls.update_call(key, payload), harness.world.now)
-    harness.notifier.probe_watched_calls()
+    harness.notifier.schedule_liveness_check_of_calls()
     harness.advance(0.2)
     assert harness.phones["103"].blf_states == {"102": "confirmed"}
     last = [harness.phones[name].received[-1].method for name in ("102", "104")]
@@ -221,7 +221,7 @@ def test_notifier_iteration_limits_pings_and_users(harness):
         bool,
         bool,
         lambda key: not pinged.append(key),
-        lambda wall: standalone_expiry_cutoffs(1, wall),
+        lambda wall: expiry_cutoffs_without_cluster(1, wall),
     )
     notifier = Notifier(
         worker.dialog_tracker.subscriptions, harness.notifier.calls_by_user, *callbacks
@@ -232,7 +232,7 @@ def test_notifier_iteration_limits_pings_and_users(harness):
     for number in range(MAX_USERS_CHECKED_PER_TICK):
         notifier.on_subscription_change(b"%d@example.net" % number, 0)
     notifier.on_subscription_change(b"101@example.com", 1)
-    notifier.probe_watched_calls()
+    notifier.schedule_liveness_check_of_calls()
     for count, is_looked_at in (
         (MAX_CALL_LIVENESS_CHECKS_PER_TICK, False),
         (MAX_CALL_LIVENESS_CHECKS_PER_TICK + 1, True),
@@ -245,7 +245,7 @@ def test_corrupt_or_nameless_call_belongs_to_no_user(harness):
     ring(harness, "101", "102")
     table, calls = harness.world.dialog_table, harness.notifier.calls_by_user
     ((key, payload),) = table.scan(0, 9)[0]
-    assert table.commit(key, table.read_with_commit_stamp(key)[1], payload[:-9], 0, 1)
+    assert table.commit(key, table.read_with_cas_token(key)[1], payload[:-9], 0, 1)
     assert calls.find_calls_of_user(b"101@example.com", {}) == []
     assert b"101@example.com" in calls.update_call(key, payload[:-9])
     assert not [*calls.live_calls()]
@@ -547,7 +547,7 @@ def test_notifier_that_missed_changes_rechecks_known_users_immediately(harness):
     harness.send(harness.phones["102"], harness.phones["102"].reply(486, "INVITE"))
     harness.reader.skip_to_ring_head()
     for user in (b"101", b"102"):
-        harness.notifier.on_watched_user_found_by_scan(
+        harness.notifier.schedule_update_for_watched_user(
             user + b"@example.com", harness.world.now, harness.world.worker.wall
         )
     harness.advance(1)
@@ -558,7 +558,7 @@ def test_one_recently_notified_watcher_triggers_resend(harness):
     harness.world.wait(70)
     harness.subscribe("103", "102"), harness.advance(1.5)
     notify_count = len(harness.phones["103"].notified)
-    harness.notifier.resend_recent_notifies(harness.world.now, include_older=False)
+    harness.notifier.resend_possibly_lost_notifies(harness.world.now, to_all_watchers=False)
     harness.advance()
     assert len(harness.phones["103"].notified) == notify_count + 1
 
@@ -630,7 +630,7 @@ def test_subscriptions_stored_by_older_release_still_work(harness):
     subscriptions = harness.world.worker.dialog_tracker.subscriptions
     for user in (b"101@example.com", b"102@example.com"):
         for watcher in subscriptions.list_subscriptions(user):
-            del watcher.extension_fields[WATCHER_AOR_FIELD]
+            del watcher.optional_fields[WATCHER_AOR_FIELD]
             assert subscriptions.save_subscription(user, watcher, harness.world.worker.wall_ms)
     harness.start_notifier()
     ring(harness, "101", "102")
@@ -659,7 +659,7 @@ def test_notify_lost_in_worker_crash_is_resent(harness, later):
     harness.advance(later)
     assert active_blf_states(harness) == {}
     harness.is_worker_running, harness.notifier._send_notification = True, harness.send_notify
-    harness.notifier.resend_recent_notifies(harness.world.now, include_older=False)
+    harness.notifier.resend_possibly_lost_notifies(harness.world.now, to_all_watchers=False)
     harness.advance(1)
     assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
 
@@ -688,7 +688,7 @@ def test_accounts_at_subscription_limit_are_listed(harness, monkeypatch):
         b"102@example.com",
     ]
     for watcher in subscriptions.list_subscriptions(b"103@example.com"):
-        del watcher.extension_fields[WATCHER_AOR_FIELD]
+        del watcher.optional_fields[WATCHER_AOR_FIELD]
         assert subscriptions.save_subscription(
             b"103@example.com", watcher, harness.world.worker.wall_ms
         )
@@ -715,14 +715,14 @@ def test_node_sends_pending_notifies_after_failover(harness):
     ring(harness, "101", "102")
     assert active_blf_states(harness) == {}
     harness.is_active = True
-    harness.notifier.resend_recent_notifies(harness.world.now, include_older=True)
+    harness.notifier.resend_possibly_lost_notifies(harness.world.now, to_all_watchers=True)
     harness.advance(1)
     assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
     harness.advance(70)
     notify_counts = {name: len(phone.notified) for name, phone in harness.phones.items()}
     # Old NOTIFYs count as delivered. A full resend notifies each watcher once, spread over time.
     for resends_all, seconds, expected in ((False, 61, 0), (True, 1, 0), (True, 61, 2)):
-        harness.notifier.resend_recent_notifies(harness.world.now, resends_all)
+        harness.notifier.resend_possibly_lost_notifies(harness.world.now, resends_all)
         harness.advance(seconds)
         again = {
             name: len(phone.notified) - notify_counts[name]
@@ -771,7 +771,7 @@ def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(
     assert active_blf_states(harness)["101"] == "early", (
         "a ringing call is shown, because it can be picked up"
     )
-    harness.notifier.probe_watched_calls()
+    harness.notifier.schedule_liveness_check_of_calls()
     harness.is_worker_running = False
     harness.advance(0.1)
     harness.is_worker_running = True
@@ -868,7 +868,7 @@ def test_blf_follows_new_user_of_a_hot_desk(tmp_path):
     assert caller.blf_states == {"102": "terminated", "103": "early"}
     answer(harness, "101", "103")
     # a node has failed, and this call's BYE may have been lost
-    harness.notifier.probe_watched_calls()
+    harness.notifier.schedule_liveness_check_of_calls()
     harness.advance(0.1)
     assert desk.last("OPTIONS").to_tag
 

@@ -28,7 +28,7 @@ def send_notify(flow: Flow, number: int, left: int = 60, received: bytes = b"") 
     watcher, worker = Binding(b"sip:alice@192.0.2.1:5060", b"w", 1), flow.world.worker
     watcher.instance, watcher.received = b"w 1", received
     names = {WATCHER_URI_FIELD: b"sip:alice@example.com", WATCHED_URI_FIELD: b"sip:bob@example.com"}
-    watcher.extension_fields = {EVENT_FIELD: b"dialog", LOCAL_TAG_FIELD: b"2", **names}
+    watcher.optional_fields = {EVENT_FIELD: b"dialog", LOCAL_TAG_FIELD: b"2", **names}
     notice = Notification(b"bob@example.com", watcher, number, left, b"x")
     NotifySender(worker, worker.dialog_tracker.subscriptions).send_or_queue_notify(notice.encode())
     return flow.describe(flow.world.collect_sent_messages())

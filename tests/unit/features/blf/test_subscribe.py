@@ -136,7 +136,9 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
 
 def test_watcher_over_subscription_limit_gets_503(harness):
     assert harness.subscribe("101", "102").status == 200
-    harness.notify_sender.store_subscribers_at_limit(encode_pairs([(b"", b"101@example.com")]))
+    harness.notify_sender.set_watchers_at_subscription_limit(
+        encode_pairs([(b"", b"101@example.com")])
+    )
     response = harness.subscribe("101", "103")
     assert (response.status, response.named(b"Retry-After")) == (503, [b"60"])
     assert harness.subscribe("101", "102").status == 200, (
@@ -146,7 +148,7 @@ def test_watcher_over_subscription_limit_gets_503(harness):
     assert harness.world.count("sipherd:subscriptions_refused") == 1
     (logged,) = [each for _, event, each in harness.world.log.events if "rejected" in event]
     assert str(logged.pop("reason")) == "the subscriber has reached the limit of 1000 subscriptions"
-    harness.notify_sender.store_subscribers_at_limit(encode_pairs([]))
+    harness.notify_sender.set_watchers_at_subscription_limit(encode_pairs([]))
     assert harness.subscribe("101", "103").status == 200, "the watcher is below the limit again"
     expected = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
     assert logged == {"watched": b"103@example.com", **expected}
@@ -195,7 +197,7 @@ def test_notifier_iteration_does_limited_work(harness, monkeypatch):
         harness.subscribe("101", user), ring(harness, "101", user, 0), answer(harness, "101", user)
     for user in ("102", "103"):
         harness.subscribe("101", user)
-    harness.world.wait(2), harness.notifier.probe_watched_calls()
+    harness.world.wait(2), harness.notifier.schedule_liveness_check_of_calls()
     notify_count = len(watcher.notified)
     for number in (1, 2):
         harness.advance()

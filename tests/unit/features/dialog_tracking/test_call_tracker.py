@@ -201,11 +201,11 @@ def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, o
     flow.run([*before, f"reply {side} 200 UPDATE contact=sip:new@198.51.100.9"])
     (record,) = records(flow.world.dialog_table)
     moved = record.caller if side == "alice" else record.callees[0]
-    assert (ringing.source, ringing.callees[0].real_address) == (
+    assert (ringing.source, ringing.callees[0].nat_address) == (
         b"192.0.2.1:5060",
         b"192.0.2.2:5060",
     )
-    assert (moved.contact, moved.real_address) == (
+    assert (moved.contact, moved.nat_address) == (
         b"sip:new@198.51.100.9",
         flow.phones[side].at.hostport_with_uri_params,
     )
@@ -214,7 +214,7 @@ def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, o
 def test_response_from_other_port_after_crash_keeps_contact_as_target(flow: Flow) -> None:
     flow.run(["dialog alice UPDATE", "crash"])
     flow.run(["reply bob 200 UPDATE contact=sip:new@192.0.2.2:5060 source=192.0.2.2:5070"])
-    assert records(flow.world.dialog_table)[0].callees[0].real_address == b""
+    assert records(flow.world.dialog_table)[0].callees[0].nat_address == b""
 
 
 def test_redirect_after_crash_neither_answers_nor_refreshes_target(flow: Flow) -> None:
@@ -331,7 +331,7 @@ def test_bye_includes_operator_headers_only_if_well_formed(
         record.variables[DIALOG_VARIABLE_FOR_BYE_HEADERS] = lines
         return True
 
-    assert dialog.edit_record(add)
+    assert dialog.modify_record(add)
     flow.run(["end alice-2", "sweep"])
     assert flow.phones["bob"].last("BYE").named(b"X") == expected
 

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import NEXT_TIMER_CHECK_AT_S_OFFSET, STATE_OFFSET
-from proxy.dialog.record import dialog_counter_increment
+from proxy.dialog.record import packed_early_and_active_count
 from proxy.dialog.replica_merge import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
@@ -52,14 +52,14 @@ class Nodes:
         """Replicate the first node's record of the call to the current node."""
         table = self.flow.world.dialog_table
         for key, remote in self.up:
-            local, commit_stamp = table.read_with_commit_stamp(key)
+            local, cas_token = table.read_with_cas_token(key)
             body = remote if local is None else DialogCodec().merge(local, remote)
             assert table.commit(
                 key,
-                commit_stamp,
+                cas_token,
                 body,
                 get_u32(body, NEXT_TIMER_CHECK_AT_S_OFFSET),
-                dialog_counter_increment(body[STATE_OFFSET]),
+                packed_early_and_active_count(body[STATE_OFFSET]),
             )
 
     def advance(self, seconds: float) -> None:
@@ -172,7 +172,7 @@ def callees(flow: Flow) -> list[tuple[bytes | int, ...]]:
             leg.tag,
             leg.contact,
             *split_commas(leg.route_set),
-            leg.real_address,
+            leg.nat_address,
             leg.socket,
             leg.caller_cseq,
         )

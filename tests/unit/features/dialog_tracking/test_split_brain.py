@@ -7,15 +7,15 @@ import pytest
 from proxy.core.cseq import read_cseq_offset
 from proxy.dialog.deadlines import OPTIONS_PING_FLAGS
 from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.deferred_messages import MessageAwaitingDialog, update_dialog_or_defer_message
 from proxy.dialog.layout import FLAG_ANSWER_INFERRED_FROM_BYE
-from proxy.dialog.observations import UnmatchedMessage, apply_or_defer_unmatched_message
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
 from proxy.features.dialog_tracking.setup_state import (
-    load_setup_state,
+    load_pending_invite_state,
 )
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.shm.shared_cluster_state import (
@@ -55,7 +55,8 @@ def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node
     invite, _ = time_out_without_peer(node, state)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
     assert [
-        branch.failure_status for branch in load_setup_state(node.dialog.encoded_record).branches
+        branch.failure_status
+        for branch in load_pending_invite_state(node.dialog.encoded_record).branches
     ] == [408, 0]
 
 
@@ -105,7 +106,9 @@ def test_invite_is_not_retransmitted_from_an_outdated_record(node: Node, outage_
     node.ring("bob")
     node.set_active(False), node.advance(10)
     store = node.takeover.dialog_store
-    DialogReplicationTimestamps(store.table).on_synced(store.wall_ms - outage_ms, 0, 0)
+    DialogReplicationTimestamps(store.table).on_dialogs_synced_with_peers(
+        store.wall_ms - outage_ms, 0, 0
+    )
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     assert summary(node.set_active(True)) == expected
 
@@ -156,10 +159,10 @@ def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(nod
 def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Node) -> None:
     ringing, store = cut_off_until_ring_timeout(node).message, node.takeover.dialog_store
     record, did = node.dialog.encoded_record, node.dialog.did
-    store.remove_record(node.key, node.dialog.commit_stamp)
+    store.remove_record(node.key, node.dialog.cas_token)
     parties = ringing.call_id, ringing.from_tag, ringing.to_tag, True, did
-    apply_or_defer_unmatched_message(
-        store, UnmatchedMessage(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0)
+    update_dialog_or_defer_message(
+        store, MessageAwaitingDialog(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0)
     )
     store.commit_record(node.key, 0, record)
     node.cluster.set_peer_sync_state(PEERS_IN_SYNC)
@@ -177,7 +180,7 @@ def test_487_from_the_peers_slightly_earlier_timeout_leads_to_voicemail(node: No
 def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -> None:
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     (answer,) = responses(node.answer(invite, 200))
-    node.takeover.dialog_store.remove_record(node.key, node.dialog.commit_stamp)
+    node.takeover.dialog_store.remove_record(node.key, node.dialog.cas_token)
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_001
@@ -192,7 +195,7 @@ def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, byte
     headers = {"Contact": contact or f"<sip:{NORTH}>"}
     (answer,) = responses(node.answer(invite, 200, headers=headers))
     record = node.dialog.encoded_record
-    node.takeover.dialog_store.remove_record(node.key, node.dialog.commit_stamp)
+    node.takeover.dialog_store.remove_record(node.key, node.dialog.cas_token)
     node.crash()
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     return invite, answer, record
@@ -240,7 +243,7 @@ def test_hold_is_denied_if_the_record_does_not_arrive(node: Node, state, early) 
 def forget_call(node: Node) -> bytes:
     """Make the node one that has never seen the call in setup; return the call's record."""
     record = node.dialog.encoded_record
-    node.takeover.dialog_store.remove_record(node.key, node.dialog.commit_stamp)
+    node.takeover.dialog_store.remove_record(node.key, node.dialog.cas_token)
     node.crash()
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
     return record
@@ -285,7 +288,7 @@ def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: 
         record.callees[0].proxy_cseq_to_callee = 0
         return True
 
-    assert node.dialog.edit_record(forget_shift)
+    assert node.dialog.modify_record(forget_shift)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
     callers_cseq = answer.message.cseq + node._request_serial
     assert bye.message.cseq == callers_cseq + 1
@@ -398,7 +401,7 @@ def test_answer_of_a_gateway_that_only_the_peer_has_called_is_billed_to_it(node:
     forget_call(node)
     node.takeover.dialog_store.commit_record(node.key, 0, record)
     assert summary(node.answer(south, 200)) == ["200"]
-    assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
+    assert [node.dialog.get_optional_field(name) for name in (b"gateways", b"number")] == [
         b"north south",
         south.message.request_uri[4:].partition(b"@")[0],
     ]
@@ -410,10 +413,10 @@ def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, calle
     node.follow_up(answer, "ACK")
     calls = node.takeover.call_tracker
     calls.stores_sdp = True
-    node.dialog.edit_record(ping_both_parties_now)
+    node.dialog.modify_record(ping_both_parties_now)
     node.advance(30)
     node.cluster.set_peer_sync_state(PEERS_RESYNC_PENDING)
-    InDialogSender(node.world.worker, calls.dialog_tracker).run_pending_dialog_actions(node.key)
+    InDialogSender(node.world.worker, calls.dialog_tracker).send_due_requests_for_dialog(node.key)
     for ping in node.advance(0):
         node.answer(ping, 481 if ping.to.host.decode() == BOB else callers_status)
     assert node.dialog.is_live == is_live
@@ -490,7 +493,7 @@ def test_outdated_fork_does_not_write_into_the_tombstone_of_its_call(node: Node)
     node.ring("bob")
     dialog, store = node.dialog, node.takeover.dialog_store
     dialog.on_failure(486)
-    store.remove_ended_dialog(node.key, dialog.commit_stamp, dialog.encoded_record)
+    store.remove_ended_dialog(node.key, dialog.cas_token, dialog.encoded_record)
     tombstone = node.dialog.encoded_record
     node.hang_up()
     assert node.dialog.encoded_record == tombstone

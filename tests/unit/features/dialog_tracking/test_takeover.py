@@ -8,7 +8,7 @@ from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import EndReason
 from proxy.features.dialog_tracking.setup_state import (
     CallSetupState,
-    load_setup_state,
+    load_pending_invite_state,
     take_call_setup_ownership,
 )
 from proxy.features.dialog_tracking.takeover import MAX_TAKEOVERS_PER_CALL
@@ -27,11 +27,11 @@ from tests.support.features.takeover_node import (
 
 def test_branch_is_stored_until_the_final_response(node: Node) -> None:
     invite = node.dial("+4930")
-    (branch,) = load_setup_state(node.dialog.encoded_record).branches
+    (branch,) = load_pending_invite_state(node.dialog.encoded_record).branches
     assert (branch.via_branch, branch.gateway) == (invite.message.branch, b"north")
     assert (branch.destination, branch.target.uri) == (invite.to, invite.message.request_uri)
     node.answer(invite, 200)
-    assert not node.dialog.extension(b"branches")
+    assert not node.dialog.get_optional_field(b"branches")
 
 
 def test_ack_alone_gives_the_cdr_its_gateway_and_the_carrier_its_cseq(node: Node) -> None:
@@ -39,10 +39,10 @@ def test_ack_alone_gives_the_cdr_its_gateway_and_the_carrier_its_cseq(node: Node
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     unanswered = node.dialog.encoded_record
     (answer,) = responses(node.answer(invite, 200))
-    node.takeover.dialog_store.commit_record(node.key, node.dialog.commit_stamp, unanswered)
+    node.takeover.dialog_store.commit_record(node.key, node.dialog.cas_token, unanswered)
     (ack,) = node.follow_up(answer, "ACK")
     assert ack.message.cseq == invite.message.cseq
-    assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
+    assert [node.dialog.get_optional_field(name) for name in (b"gateways", b"number")] == [
         b"north",
         b"+4930",
     ]
@@ -60,7 +60,7 @@ def test_failure_that_a_crashed_worker_did_not_send_is_forwarded(node: Node) -> 
 
 def test_truncated_state_is_rejected(node: Node) -> None:
     node.dial("+4930")
-    encoded = node.dialog.extension(b"branches")
+    encoded = node.dialog.get_optional_field(b"branches")
     first_block = int.from_bytes(encoded[:2], "little")
     for size in set(range(1, len(encoded))) - {first_block}:
         with pytest.raises(ValueError, match="cut off"):
@@ -94,7 +94,7 @@ def test_answer_of_authenticating_carrier_reaches_caller_and_cdr(node: Node, mod
     )
     answer = responses(node.answer(invite, 200) + node.advance(0))[-1]
     assert (answer.message.status, answer.message.cseq) == (200, first.message.cseq)
-    assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
+    assert [node.dialog.get_optional_field(name) for name in (b"gateways", b"number")] == [
         b"north",
         b"+4930",
     ]
@@ -111,7 +111,7 @@ def test_failover_to_next_gateway_and_voicemail_continues(node: Node, resumes: b
     (voicemail,) = requests(node.answer(south, 486))
     assert summary(node.crash()) == [f"INVITE {VOICEMAIL}"]
     assert summary(node.answer(voicemail, 200)) == ["200"]
-    assert node.dialog.extension(b"gateways") == b"north south box"
+    assert node.dialog.get_optional_field(b"gateways") == b"north south box"
     assert [calls_on(node, name) for name in ("north", "south", "box")] == [0, 0, 1]
 
 
@@ -271,7 +271,7 @@ def test_ack_is_not_postponed_past_an_invite_to_its_host(node: Node, status, rem
     invite, layer = node.dial("+4930"), node.world.layer
     node.world.collect_sent_messages = list  # leave the messages in the outbox
     node.answer(invite, status, headers=challenge())
-    assert len(layer.pop_failure_acks_to_send_last()) == 2 - len(remaining)
+    assert len(layer.pop_deferrable_non_2xx_acks()) == 2 - len(remaining)
     assert [entry[0].split()[0] for entry in layer.outbox] == remaining
 
 

@@ -17,7 +17,7 @@ from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.gateways.route_table import RouteTable
-from proxy.gateways.sources import GatewaySourceIndex
+from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from tests.support.calls.bench import world
 from workers.runtime.gateways import (
@@ -163,7 +163,7 @@ def test_names_are_resolved_in_batches_of_100(tmp_path):
 def test_gateways_at_one_address_are_matched_by_listener_then_port():
     ports = {"usual": (5060, ""), "other": (5080, ""), "ours": (5080, "10.0.0.5:5060")}
     ports["second"] = (5090, "10.0.0.5:5060")
-    sources = GatewaySourceIndex()
+    sources = GatewaysBySourceAddress()
     gateways = {
         name: Gateway(GatewayEntry(name, "", socket=own), 0) for name, (_, own) in ports.items()
     }
@@ -185,7 +185,7 @@ def test_gateways_at_one_address_are_matched_by_listener_then_port():
 
 def test_moving_a_gateway_keeps_others_at_its_old_address():
     one, other = (Gateway(GatewayEntry(name, ""), 0) for name in ("one", "other"))
-    sources = GatewaySourceIndex()
+    sources = GatewaysBySourceAddress()
     for gateway in (one, other, one):
         sources.set_addresses(gateway, (NORTH,))
     assert sources.find_gateway(NORTH, b"") is one, (

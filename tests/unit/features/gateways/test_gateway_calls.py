@@ -232,7 +232,7 @@ def test_call_waits_for_quota_unused_by_other_node(
 
     def give(channels: int) -> None:
         others = COUNT_WHEN_QUOTA_IS_FULL - channels
-        shares.store_count_from_peer(
+        shares.store_peer_dialog_count(
             gateway_quota_key(b"north"),
             OTHER_NODES_PLACEHOLDER_NODE_ID,
             1,

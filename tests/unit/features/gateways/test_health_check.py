@@ -45,7 +45,7 @@ class PingedGateway:
     def ping(self) -> list[Sent]:
         """Send the next OPTIONS ping and return the messages sent."""
         self.number += 1
-        self.prober.start_probe(b"probe%d@here\0%b" % (self.number, self.name.encode()))
+        self.prober.send_options_ping(b"probe%d@here\0%b" % (self.number, self.name.encode()))
         return self.kit.world.collect_sent_messages()
 
     def state(self, field: int) -> int:

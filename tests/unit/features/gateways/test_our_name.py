@@ -17,8 +17,8 @@ from tests.support.calls.bench import with_policy
 from tests.support.features.gateway_calls import callee_sends
 from workers.runtime.gateways import (
     GatewaySetDefinition,
-    build_gateway_entry,
     build_gateway_set_definitions,
+    gateway_entry_from_settings,
 )
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.testing.policy_kit import PolicyKit
@@ -212,13 +212,13 @@ def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
 
 def test_registrar_uri_keeps_port_of_aor():
     settings = {"uri": "sip:192.0.2.51", "aor": "sips:us@carrier.example:5071;x", "our_name": NAME}
-    entry = build_gateway_entry("gw", GatewaySettings.model_validate(settings))
+    entry = gateway_entry_from_settings("gw", GatewaySettings.model_validate(settings))
     assert (entry.registrar, entry.contact) == ("sips:carrier.example:5071", f"sip:us@{NAME}")
-    whole = build_gateway_entry(
+    whole = gateway_entry_from_settings(
         "gw", GatewaySettings.model_validate({**settings, "aor": "sip:carrier.example"})
     )
     assert whole.contact == f"sip:{NAME}", "an AoR without a user part"
-    own = build_gateway_entry(
+    own = gateway_entry_from_settings(
         "gw", GatewaySettings.model_validate({**settings, "contact": "sip:me@192.0.2.1"})
     )
     assert own.contact == "sip:me@192.0.2.1"

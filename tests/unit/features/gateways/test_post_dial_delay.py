@@ -209,7 +209,7 @@ def test_cached_call_count_expires_after_200_ms_or_clock_step_back(tmp_path, lat
     kit = kit_of(tmp_path)
     worker = kit.world.worker
     north = worker.features[Gateways].gateway("north")
-    assert worker.features[Gateways].estimated_calls(worker, "", north) == 0
+    assert worker.features[Gateways].approximate_active_calls(worker, "", north) == 0
     kit.answer(call(kit), 486)
     worker.set_time(worker.now, worker.wall_ms + later_ms)
-    assert worker.features[Gateways].estimated_calls(worker, "", north) == calls
+    assert worker.features[Gateways].approximate_active_calls(worker, "", north) == calls

@@ -60,7 +60,7 @@ class Carrier:
         expected = REGISTRATION._replace(
             cseq=cseq, attempt_number=attempt, gateway=REGISTRATION.gateway._replace(**more)
         )
-        assert GatewayRegistration.decode(expected.encoded_message) == expected
+        assert GatewayRegistration.decode(expected.as_json) == expected
         self.table.write_u32(self.row, REGISTER_CSEQ_FIELD, expected.cseq)
         TrunkRegistration(self.kit.world.worker, expected).send_register()
         (sent,) = self.kit.world.collect_sent_messages()
@@ -92,7 +92,7 @@ def our_contact(seconds: int, port: int = 5060) -> str:
 
 
 def test_timekeeper_registration_message_format_is_unchanged() -> None:
-    assert REGISTRATION.encoded_message == MESSAGE
+    assert REGISTRATION.as_json == MESSAGE
 
 
 @pytest.mark.parametrize("part", ["registrar", "aor", "contact", "password"])

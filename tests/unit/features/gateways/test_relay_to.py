@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.features.gateways.failover import Gateways
-from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet, gateway_dialog_profile_value
+from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet, gateway_call_counter_key
 from proxy.gateways.selection import ORDER_AS_LISTED
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE_FIELD,
@@ -201,7 +201,7 @@ def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> No
     assert [called_hosts("conf") for _ in range(3)] == [["192.0.2.51"], ["192.0.2.52"], []]
     assert called_hosts("pstn") == ["192.0.2.51"]
     assert [
-        calls_on(kit, name) for name in ("south", gateway_dialog_profile_value("south", "pstn"))
+        calls_on(kit, name) for name in ("south", gateway_call_counter_key("south", "pstn"))
     ] == [
         2,
         1,
@@ -209,7 +209,7 @@ def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> No
     assert last is not None
     kit.answer(last, 486)
     assert [
-        calls_on(kit, name) for name in ("south", gateway_dialog_profile_value("south", "pstn"))
+        calls_on(kit, name) for name in ("south", gateway_call_counter_key("south", "pstn"))
     ] == [
         1,
         0,
@@ -219,7 +219,7 @@ def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> No
         gateway_counter(kit, name, OVER_CALL_LIMIT_COUNTER) for name in ("north", "south", "spare")
     ] == [0, 2, 1]
     table = kit.world.worker.features[Gateways].state_table
-    row = table.find_or_allocate_row(gateway_dialog_profile_value("spare", "conf").encode(), 1)
+    row = table.find_or_allocate_row(gateway_call_counter_key("spare", "conf").encode(), 1)
     table.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 2 + 1)  # operator override
     assert [called_hosts("conf") for _ in range(2)] == [["192.0.2.52"], []]
     assert table.read_counter(row, OVER_CALL_LIMIT_COUNTER) == 1
@@ -245,7 +245,7 @@ def test_gateway_that_did_not_get_the_call_releases_its_channels(
     if outcome == "rests":  # CPS limit reached for this second
         call(kit)
     profile_values = [
-        gateway_dialog_profile_value(name, resource)
+        gateway_call_counter_key(name, resource)
         for name in ("north", "south")
         for resource in ("", "conf")
     ]

@@ -15,7 +15,7 @@ from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.gateways.failover import Gateways
 from proxy.features.uac.dialog_requests import DIALOG_VARIABLE_FOR_BYE_HEADERS, InDialogSender
 from proxy.gateways.gateway import Gateway, GatewayEntry
-from proxy.gateways.sources import GatewaySourceIndex
+from proxy.gateways.sources import GatewaysBySourceAddress
 from proxy.sip.patching import build_response
 from tests.support.features.gateway_calls import (
     POLICY,
@@ -288,7 +288,9 @@ def test_per_target_headers_are_kept_in_authenticated_retry(tmp_path: Path) -> N
 
 
 def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) -> None:
-    sources = kit.world.worker.features[Gateways].index_by_source_address = GatewaySourceIndex()
+    sources = kit.world.worker.features[Gateways].index_by_source_address = (
+        GatewaysBySourceAddress()
+    )
     for name, socket in (("them", ""), ("we", "192.0.2.100:5060")):
         entry = GatewayEntry(name, "sip:192.0.2.50", username=name, socket=socket)
         sources.set_addresses(Gateway(entry, 0), (address("192.0.2.50:5060"),))
@@ -302,7 +304,9 @@ def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) ->
 def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit) -> None:
     answer = answered_call(kit)
     other = Gateway(GatewayEntry("other", "sip:192.0.2.50", username="them"), 0)
-    sources = kit.world.worker.features[Gateways].index_by_source_address = GatewaySourceIndex()
+    sources = kit.world.worker.features[Gateways].index_by_source_address = (
+        GatewaysBySourceAddress()
+    )
     sources.set_addresses(other, (address("192.0.2.50:5060"),))
     (bye,) = kit.follow_up(answer, "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
@@ -359,11 +363,11 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     ((key, _),) = tracker.store.table.scan(0, 1000)[0]
     dialog = tracker.get_dialog(key)
     assert dialog is not None
-    dialog.edit_record(
+    dialog.modify_record(
         lambda record: not record.variables.update({DIALOG_VARIABLE_FOR_BYE_HEADERS: b"X: 1\r\n"})
     )
     # the dialog identifies the gateway
-    sources = worker.features[Gateways].index_by_source_address = GatewaySourceIndex()
+    sources = worker.features[Gateways].index_by_source_address = GatewaysBySourceAddress()
     sources.set_addresses(
         Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),)
     )
@@ -447,7 +451,7 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     plan = make_server_initiated_transfer(
         leaving_party, b"sip:carol@example.com", b"chance", b"b2b_bridge"
     )
-    assert bridged_calls.load_dialog(key).edit_record(
+    assert bridged_calls.load_dialog(key).modify_record(
         lambda record: not store_transfer_state(record, plan)
     )
     transfer = bridged_calls.get_or_create_transfer(key)

@@ -10,8 +10,8 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.core.targets import is_secure_target, reachable_targets
-from proxy.features.home_nodes.forwarding import HomeNodeRouter, filter_reachable_bindings
+from proxy.core.targets import is_reached_over_tls, reachable_targets
+from proxy.features.home_nodes.forwarding import RegistrarNodeRouter, filter_reachable_bindings
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
@@ -32,8 +32,8 @@ CALLED = b"sip:bob@example.com"
 PHONE_ADDRESSES = {"alice": "192.0.2.9:5060", "bob": "198.51.100.2:5060"}
 
 
-def home_router(own: bytes, others: dict[int, bytes]) -> HomeNodeRouter:
-    return HomeNodeRouter(BranchAndRouteSigner(b"s" * 32), own, others)
+def home_router(own: bytes, others: dict[int, bytes]) -> RegistrarNodeRouter:
+    return RegistrarNodeRouter(BranchAndRouteSigner(b"s" * 32), own, others)
 
 
 def invite(call_id: bytes = b"call", route: bytes = b"") -> Message:
@@ -70,7 +70,7 @@ def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
     assert remote.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
     assert local.uri == b"sip:bob@10.0.0.0"
     local.push_notification_data = PushRecipient._make([b""] * len(PushRecipient._fields))
-    assert router.home_node_target_for_pushed_phone(invite(), CALLED, local) is None, (
+    assert router.build_target_after_push_wakeup(invite(), CALLED, local) is None, (
         "a phone that re-registers here after a push is called from here"
     )
     received.is_from_peer_node = True
@@ -85,11 +85,11 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     binding.origin_node, binding.is_unresponsive = 2, True  # it does not respond to pings
     router, (phone,) = home_router(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
     assert router.select_contacts(received, CALLED, [phone])[0].q < 0
-    assert router.home_node_target_for_pushed_phone(invite(), CALLED, phone) is None, (
+    assert router.build_target_after_push_wakeup(invite(), CALLED, phone) is None, (
         "it is not a push notification client"
     )
     phone.push_notification_data = PushRecipient._make([b""] * len(PushRecipient._fields))
-    assert router.home_node_target_for_pushed_phone(invite(), CALLED, phone).q == phone.q
+    assert router.build_target_after_push_wakeup(invite(), CALLED, phone).q == phone.q
 
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
@@ -121,7 +121,7 @@ def test_phone_reached_over_tls_is_private(tmp_path, uri, received, private):
     binding = Binding(uri)
     binding.received = received
     (target,) = looked_up(tmp_path, [binding])
-    assert is_secure_target(target) == private
+    assert is_reached_over_tls(target) == private
 
 
 def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
@@ -132,7 +132,7 @@ def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
         (tmp_path / str(origin)).mkdir()
         results += looked_up(tmp_path / str(origin), [binding])
     worker = World(tmp_path).worker
-    worker.features[HomeNodeRouter], worker.open_connection_tables = (
+    worker.features[RegistrarNodeRouter], worker.open_connection_tables = (
         home_router(BERLIN, {2: MUNICH}),
         FlowTables([FlowTable.create(0, 7)]),
     )
@@ -177,14 +177,14 @@ def two_homes(parent: Path, policy=None, **more: Any) -> tuple[World, World, Scr
         directory.mkdir()
         push = PushRules((b"apns",), 604_800)
         node = World(directory, script, listeners=(own.decode(),), node=number, push=push, **more)
-        node.worker.features[HomeNodeRouter] = HomeNodeRouter(
+        node.worker.features[RegistrarNodeRouter] = RegistrarNodeRouter(
             node.worker.branch_and_route_signer, own, {3 - number: (MUNICH, BERLIN)[number - 1]}
         )
         nodes.append(node)
     berlin, munich = nodes
     bob = ScriptedPhone("bob", address(PHONE_ADDRESSES["bob"]))
     munich.deliver(bob.register(), bob.at)
-    payload = munich.location.read_with_commit_stamp(b"bob@example.com")[0]
+    payload = munich.location.read_with_cas_token(b"bob@example.com")[0]
     assert decode_bindings(payload)[0].origin_node == 2
     commit_location_record(berlin.location, b"bob@example.com", 0, payload)
     return berlin, munich, bob
@@ -205,12 +205,12 @@ def test_locally_generated_message_is_routed_via_home_node(tmp_path):
 
 def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     berlin, _, _ = two_homes(tmp_path, messaging_policy)
-    berlin.worker.features[HomeNodeRouter].peer_addresses[3] = b"203.0.113.1:5060"
-    payload, commit_stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")
+    berlin.worker.features[RegistrarNodeRouter].peer_addresses[3] = b"203.0.113.1:5060"
+    payload, cas_token = berlin.location.read_with_cas_token(b"bob@example.com")
     (desk,), (mobile,) = decode_bindings(payload), decode_bindings(payload)
     mobile.contact, mobile.origin_node = b"sip:bob@203.0.113.2", 3
     commit_location_record(
-        berlin.location, b"bob@example.com", commit_stamp, encode_bindings([desk, mobile])
+        berlin.location, b"bob@example.com", cas_token, encode_bindings([desk, mobile])
     )
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     sent = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
@@ -292,9 +292,9 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     for port, token in ((5062, "=1"), (5064, "=2")):
         new_contact = contact.format(port).replace("=1", token)
         munich.deliver(mobile.register(contact=new_contact), mobile.at)
-    commit_stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")[1]
-    payload = munich.location.read_with_commit_stamp(b"bob@example.com")[0]
-    commit_location_record(berlin.location, b"bob@example.com", commit_stamp, payload)
+    cas_token = berlin.location.read_with_cas_token(b"bob@example.com")[1]
+    payload = munich.location.read_with_cas_token(b"bob@example.com")[0]
+    commit_location_record(berlin.location, b"bob@example.com", cas_token, payload)
     (invite,) = (
         datagram for datagram in berlin.wait(0.4) if b";woken=" in datagram.message.request_uri
     )

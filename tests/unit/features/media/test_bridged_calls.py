@@ -8,7 +8,7 @@ from proxy.features.media.anchor_options import anchor_request_media
 from tests.support.calls.policies import parking_slots
 from tests.support.features.fake_media_relay import MediaProxy, anchored, port_in, sdp, transferring
 from tests.support.features.media_call import Call
-from workers.control.commands.b2b import ClickToDialParty, create_originated_call
+from workers.control.commands.b2b import ClickToDialParty, create_click_to_dial_dialog
 
 
 @pytest.mark.parametrize("has_relay", [True, False])
@@ -180,8 +180,8 @@ def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     call = Call(proxy := MediaProxy(tmp_path))
     both = [ClickToDialParty(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
     bridged_calls = proxy.world.bridged_calls
-    bridged_calls.in_dialog_sender.run_pending_dialog_actions(
-        create_originated_call(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")).key
+    bridged_calls.in_dialog_sender.send_due_requests_for_dialog(
+        create_click_to_dial_dialog(bridged_calls.dialog_tracker, *both, {}, (b"one", b"two")).key
     )
     proxy.deliver(proxy.world.collect_sent_messages())
     call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)

@@ -12,11 +12,11 @@ from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
 from proxy.features.media.anchoring import copy_record_with_quality_stats
 from proxy.features.media.quality import (
+    add_packet_counts_of_previous_relays,
     decode_quality_stats,
     merge_quality_stats,
-    stats_including_earlier_relays,
 )
-from proxy.features.topology_hiding.b2bua_tags import external_tag
+from proxy.features.topology_hiding.b2bua_tags import encrypt_tag
 from proxy.features.topology_hiding.call_ids import external_call_id
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import World, address
@@ -93,7 +93,7 @@ def test_report_does_not_change_cdr_already_written(call):
         return True
 
     ((key, _),) = call.world.dialog_table.scan(0, 10)[0]
-    assert call.world.worker.dialog_tracker.get_dialog(key).edit_record(seal)
+    assert call.world.worker.dialog_tracker.get_dialog(key).modify_record(seal)
     assert call.report(call.alice, SPACED) == 200
     assert not call.world.worker.dialog_tracker.get_dialog(key).edit_encoded_record(
         partial(copy_record_with_quality_stats, {"caller": {}})
@@ -168,7 +168,7 @@ def test_report_may_use_topology_hidden_call_id(call):
 def test_report_may_use_topology_hidden_tag(call):
     hiding = TopologyHidingState(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
     own = call.bob.last("INVITE").from_tag
-    hidden_tag = external_tag(
+    hidden_tag = encrypt_tag(
         call.world.worker.branch_and_route_signer, hiding, DIRECTION_TO_CALLER, own
     )
     assert hidden_tag != own
@@ -187,8 +187,8 @@ def test_phone_reports_are_merged_with_relay_statistics():
         "silent": ["callee"],
     }
     more = {"caller": {"packets": 1, "jitter_ms": 3}}
-    assert stats_including_earlier_relays(stored, more) == {
+    assert add_packet_counts_of_previous_relays(stored, more) == {
         "caller": {"packets": 10, "jitter_ms": 3}
     }
     assert merge_quality_stats(b"a peer may say anything", {}) == b""
-    assert stats_including_earlier_relays(b"a peer may say anything", more) == more
+    assert add_packet_counts_of_previous_relays(b"a peer may say anything", more) == more

@@ -86,7 +86,7 @@ def test_previous_relay_gets_delete_even_after_dialog_is_gone(pair):
     dialog = worker.dialog_tracker.get_dialog(call.bob.last("INVITE").call_id + b"\0alice2")
     call.hang_up_and_get_cdr()
     call.sweep(60)
-    assert worker.features[MediaAnchor].get_current_dialog(dialog) is None
+    assert worker.features[MediaAnchor].reload_dialog(dialog) is None
     first.calls, first.is_unresponsive = {b"left"}, True
     worker.features[MediaAnchor].delete_session_on_previous_relay(dialog, first.name, b"left")
     call.proxy.wait(4)

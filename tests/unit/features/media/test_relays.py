@@ -174,13 +174,13 @@ def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
     )
     ((key, _),) = call.proxy.world.dialog_table.scan(0, 1000)[0]
     before = tracker.get_dialog(key)
-    assert media.get_current_dialog(before) is not None
+    assert media.reload_dialog(before) is not None
     media.on_session_deleted(before, b"", "", {})
     assert call.request(call.alice, "INVITE", sdp(4002)) == 14002, (
         "the new call keeps its media session"
     )
     before.did = bytes(16)
-    assert media.get_current_dialog(before) is None
+    assert media.reload_dialog(before) is None
 
 
 def test_slow_relay_gets_only_one_delete(call):

@@ -137,7 +137,7 @@ def test_rule_with_non_utf8_attrs_is_accepted():
 
 def test_old_rules_stay_in_effect_during_incremental_load():
     rules = dialplan({"match_exp": "1"})
-    steps = rules.replace_rules_in_steps(
+    steps = rules.load_rows_incrementally(
         [[None] * len(DIALPLAN_TABLE_COLUMNS)] * (2 * ROWS_PER_LOAD_BATCH + 1)
     )
     assert [rules.translate("1", 1) for _ in steps] == [(b"1", b"")] * 2

@@ -103,7 +103,7 @@ def test_invalid_pipe_call_yields_500(ask, expected, tmp_path):
     assert statuses(world, 1) == [500]
     assert expected in errors[0]
     assert world.counters.get(counter_ids.POLICY_ERRORS) == 1
-    assert world.rate_limit_table.pipe_count == 0
+    assert world.rate_limit_table.limiter_count == 0
 
 
 def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
@@ -115,7 +115,7 @@ def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
 def test_full_pipe_table_rejects_and_is_counted(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("new", 5, "SBT"))
     for number in range(world.rate_limit_table.capacity):
-        assert rate_limit_admin.declare_pipe(
+        assert rate_limit_admin.create_configured_rate_limiter(
             world.rate_limit_table, b"%d" % number, 1, ALGORITHM_SLOT_BASED_TAILDROP, 0
         )
     assert statuses(world, 2) == [503, 503]

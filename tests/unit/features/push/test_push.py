@@ -16,7 +16,7 @@ from proxy.features.lookups.http_lookup import (
     HttpLookupClient,
     HttpResult,
 )
-from proxy.features.push.wake_up import PushNotifier, push_caller_fields
+from proxy.features.push.wake_up import PushNotifier, caller_id_for_push_notification
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.push import PushRecipient, PushRules
 from proxy.registrar.rules import RegistrarRules
@@ -157,15 +157,21 @@ def test_push_includes_caller_id_unless_withheld(phones, caller, caller_id):
 def test_push_has_caller_id_as_rewritten_by_policy(tmp_path):
     forwarding = forwarding_state_of(World(tmp_path), request())
     forwarding.rewrite_dialog_header(FROM, b'"Sales" <sip:100@example.com>;tag=a')
-    assert push_caller_fields(forwarding) == {"caller": "sip:100@example.com", "name": "Sales"}
+    assert caller_id_for_push_notification(forwarding) == {
+        "caller": "sip:100@example.com",
+        "name": "Sales",
+    }
     forwarding.rewrite_dialog_header(
         FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300)
     )
-    assert push_caller_fields(forwarding) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
+    assert caller_id_for_push_notification(forwarding) == {
+        "caller": "sip:" + "1" * 252,
+        "name": "ä" * 256,
+    }
     forwarding.rewrite_dialog_header(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
-    assert push_caller_fields(forwarding)["name"] == "J\ufffdrg"
+    assert caller_id_for_push_notification(forwarding)["name"] == "J\ufffdrg"
     forwarding.pending_header_changes.add(b"Privacy", b"id")
-    assert push_caller_fields(forwarding) == {"caller": "", "name": ""}
+    assert caller_id_for_push_notification(forwarding) == {"caller": "", "name": ""}
 
 
 @pytest.mark.parametrize(("after", "max_delay_s"), [(0.5, 0.2), (5.5, 0.2), (8.5, 1.0)])

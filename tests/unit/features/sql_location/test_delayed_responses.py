@@ -19,7 +19,7 @@ from proxy.storage.rejected_writes import (
     MAX_REJECTED_WRITES,
     RejectedWriteLog,
     RejectedWritesCache,
-    aor_change_hash,
+    hash_aor_and_version,
 )
 from proxy.versions.hlc import HybridClock
 
@@ -58,7 +58,7 @@ class Table:
     ring_position_of_last_write: int = 0
     record: bytes | None = None
 
-    def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
+    def read_with_cas_token(self, key: bytes) -> tuple[bytes | None, int]:
         assert key == AOR
         return self.record, 0
 
@@ -164,11 +164,11 @@ def test_only_request_with_rejected_row_gets_500():
         requests.append(hold(queue, position)[1])
         if position == 2:
             RejectedWriteLog(queue.rejected_writes.shared_rejection_list).add(
-                [1, aor_change_hash(AOR, version)], 3
+                [1, hash_aor_and_version(AOR, version)], 3
             )
     # The replacement storage process rejects another user's change with the same version.
     RejectedWriteLog(queue.rejected_writes.shared_rejection_list).add(
-        [aor_change_hash(b"bob@example.com", version)], 3
+        [hash_aor_and_version(b"bob@example.com", version)], 3
     )
     ring.durable = 3
     queue.send_responses_once_stored()
@@ -189,7 +189,7 @@ def test_rejection_published_during_release_gets_500():
         queue.version_clock.next_version(1),
     )
     request = hold(queue, 1)[1]
-    ring.processed_position = lambda _: log.add({aor_change_hash(AOR, version)}, 1) or 1
+    ring.processed_position = lambda _: log.add({hash_aor_and_version(AOR, version)}, 1) or 1
     queue.send_responses_once_stored()
     assert request.responses == [(500, b"")]
 
@@ -200,7 +200,7 @@ def test_row_rejected_before_response_is_queued_gets_500():
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
     binding.replication_version = queue.version_clock.next_version(1)
     RejectedWriteLog(queue.rejected_writes.shared_rejection_list).add(
-        {aor_change_hash(AOR, binding.replication_version)}, 9
+        {hash_aor_and_version(AOR, binding.replication_version)}, 9
     )
     others = [Binding(b"sip:alice@192.0.2.%d" % number, b"call") for number in (5, 6)]
     table = Table(9, encode_bindings([*others, binding]))

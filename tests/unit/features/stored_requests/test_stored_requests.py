@@ -14,7 +14,7 @@ from proxy.features.stored_requests.request_store import (
     stored_request_key,
 )
 from proxy.registrar.binding import decode_bindings
-from proxy.registrar.expire import standalone_expiry_cutoffs
+from proxy.registrar.expire import expiry_cutoffs_without_cluster
 from proxy.shm.location_table import LocationTable
 from proxy.sip.address import address_from_sockaddr
 from proxy.sip.message import parse
@@ -117,7 +117,7 @@ def test_finished_requests_are_swept_from_table(kit):
             kit.answer(invite, 200)
     assert len(worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]) == 2
     worker.features[RequestStore].delete_expired_requests(
-        standalone_expiry_cutoffs(1, worker.wall + 1)
+        expiry_cutoffs_without_cluster(1, worker.wall + 1)
     )
     assert len(worker.features[RequestStore].shared_request_table.scan(0, 1_000)[0]) == 1
     assert len(worker.features[RequestStore].list_stored_requests()) == 1
@@ -136,7 +136,7 @@ def test_row_version_increases_with_each_change(kit):
     kit.answer(invite, 200)
     seen.append(
         decode_bindings(
-            worker.features[RequestStore].shared_request_table.read_with_commit_stamp(key)[0]
+            worker.features[RequestStore].shared_request_table.read_with_cas_token(key)[0]
         )[0]
     )
     assert 0 < seen[0].replication_version < seen[1].replication_version
@@ -154,7 +154,7 @@ def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
         worker.wall + 1, 1, 77, 0, forwarding.source.sockaddr, forwarding.message.data
     )
     assert request_store.list_stored_requests() == [row] * (ROWS_PER_SCAN_BATCH + 1)
-    request_store.delete_expired_requests(standalone_expiry_cutoffs(1, worker.wall + 2))
+    request_store.delete_expired_requests(expiry_cutoffs_without_cluster(1, worker.wall + 2))
     assert request_store.list_stored_requests() == []
 
 

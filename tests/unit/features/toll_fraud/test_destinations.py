@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.home_nodes.forwarding import HomeNodeRouter
-from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from tests.support.features.toll_fraud_agents import (
     ALICE,
     BOB,
@@ -53,7 +53,7 @@ def premium_requests(site):
     ],
 )
 def test_registered_contact_does_not_lead_to_a_protected_address(site, host):
-    site.worker.features[ProtectedAddresses].set_cluster_hosts([PEER.encode()])
+    site.worker.features[GatewayAndTrustedAddresses].set_cluster_hosts([PEER.encode()])
     assert site.dave.register(f"sip:{PREMIUM}@{host}", INNER_VIA) == 200
     site.alice.dial(DAVE)
     assert premium_requests(site) == []
@@ -194,13 +194,13 @@ def test_untracked_carrier_calls_keep_their_reinvites(tmp_path):
 
 def test_call_that_another_home_tracks_keeps_its_in_dialog_requests(tmp_path):
     site = Site(tmp_path, DEFAULT_POLICY)
-    site.worker.features[ProtectedAddresses].set_cluster_hosts([PEER.encode()])
-    site.worker.features[HomeNodeRouter] = HomeNodeRouter(
+    site.worker.features[GatewayAndTrustedAddresses].set_cluster_hosts([PEER.encode()])
+    site.worker.features[RegistrarNodeRouter] = RegistrarNodeRouter(
         site.worker.branch_and_route_signer, f"{SERVER}:5060".encode(), {2: PEER.encode()}
     )
     peer = Agent(site, PEER)
     call = Call(peer, "c", f"<{peer.aor}>;tag=1", f"<{site.bob.aor}>", site.bob.aor)
-    mac = site.worker.branch_and_route_signer.route_cookie(
+    mac = site.worker.branch_and_route_signer.sign_record_route(
         b"c", b"1", f"home:{SERVER}:5060".encode()
     ).decode()
     route = f"Route: <sip:{SERVER}:5060;lr;home={mac}>"

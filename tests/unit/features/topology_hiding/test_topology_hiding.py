@@ -14,12 +14,12 @@ from proxy.dialog.topology_hiding import (
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
     decode_b2bua_tag,
-    external_tag,
-    header_changes_for_tag,
+    decrypt_dialog_ids_in_header,
+    encrypt_dialog_ids_in_header,
+    encrypt_tag,
+    header_changes_to_set_tag,
     split_replaces_value,
     to_tag_from_replaces,
-    with_external_dialog_ids,
-    with_internal_dialog_ids,
 )
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
 from proxy.shm.shards import SHARD_COUNT
@@ -103,9 +103,9 @@ def test_rewritten_tag_encodes_party_and_dialog_id():
         (b"2", DIRECTION_TO_CALLEE),
     ):
         hiding = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
-        party = decode_b2bua_tag(SIGNER, external_tag(SIGNER, hiding, side, b"same"))
+        party = decode_b2bua_tag(SIGNER, encrypt_tag(SIGNER, hiding, side, b"same"))
         assert (party.party, party.dialog_id, party.tag) == (side, did, b"same")
-        assert external_tag(SIGNER, hiding, side, b"") == b""
+        assert encrypt_tag(SIGNER, hiding, side, b"") == b""
 
 
 def test_tag_too_long_to_rewrite_is_rejected():
@@ -113,7 +113,7 @@ def test_tag_too_long_to_rewrite_is_rejected():
     rewritten = []
     with pytest.raises(BadMessage, match="too long"):
         rewritten.extend(
-            external_tag(SIGNER, hiding, DIRECTION_TO_CALLER, b"x" * size)
+            encrypt_tag(SIGNER, hiding, DIRECTION_TO_CALLER, b"x" * size)
             for size in range(150, 255)
         )
     assert len(rewritten[-1]) == 255
@@ -124,7 +124,7 @@ def test_duplicate_tag_parameters_are_both_rewritten():
     lines += ["From: <sip:a@b>;tag=1", 'To: "->" <sip:c@d;tag=x>;tag=2;tag=2']
     lines += ["Call-ID: 1", "CSeq: 1 INVITE"]
     message = parse("\r\n".join([*lines, "", ""]).encode())
-    changes = header_changes_for_tag(message, TO, b"ours")
+    changes = header_changes_to_set_tag(message, TO, b"ours")
     assert list(changes.values()) == [b'"->" <sip:c@d;tag=x>;tag=ours;tag=ours']
 
 
@@ -135,13 +135,13 @@ def test_replaces_parameters_are_case_insensitive():
     assert (
         to_tag_from_replaces(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
     )
-    rewritten = with_external_dialog_ids(
+    rewritten = encrypt_dialog_ids_in_header(
         SIGNER, TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name
     )
     assert rewritten.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
-    assert with_internal_dialog_ids(SIGNER, rewritten) == name
+    assert decrypt_dialog_ids_in_header(SIGNER, rewritten) == name
     external_id = external_call_id(SIGNER, b"th", b"call", b"other")
-    assert with_external_dialog_ids(
+    assert encrypt_dialog_ids_in_header(
         SIGNER, TopologyHidingState(b"t", b"th"), True, name
     ) == name.replace(b"call", external_id)
 
@@ -152,7 +152,7 @@ def test_cache_of_rewritten_values_is_limited():
         TopologyHidingState(b"b", server_routes=b"<sip:h;lr;did=1>"),
     )
     for show in (
-        partial(external_tag, signer, hiding, DIRECTION_TO_CALLER),
+        partial(encrypt_tag, signer, hiding, DIRECTION_TO_CALLER),
         partial(external_call_id, signer, b"th", b"x"),
     ):
         signer.encrypted_call_id_and_tag_cache.update(dict.fromkeys(range(20_000)))

@@ -328,7 +328,7 @@ def test_cli_uses_plain_sources_unless_fully_compiled(capsys, monkeypatch):
     monkeypatch.setattr("workers.system.pure_python.is_compiled", lambda: False)
     monkeypatch.setattr(sys, "meta_path", [PathFinder, *sys.meta_path])
     monkeypatch.setattr(cli, "run_command", lambda _: print(type(sys.meta_path[0]).__name__))
-    assert run_cli(capsys, monkeypatch, "check") == (0, "SourceOnlyFinder\n", "")
+    assert run_cli(capsys, monkeypatch, "check") == (0, "PurePythonImportFinder\n", "")
 
 
 def test_reload_prints_outcome(tmp_path, capsys, monkeypatch):

@@ -20,10 +20,10 @@ from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import ClusterFrame, decode_frame, encode_frame
 from proxy.cluster.link import ReplicationLinkState
 from proxy.cluster.messages import (
+    CallAndRateCountsMessage,
     ClusterHeartbeat,
     FrameKind,
     HelloMessage,
-    ProfileAndRateCountsReport,
 )
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.cluster.store import RecordExpiryCutoffs
@@ -42,9 +42,9 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE_FIELD, OVER_CALL_LIMIT_COUNTER, GatewayTable
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.history_codec import join_events
-from proxy.shm.profile_table import ProfileTable
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.history_codec import concatenate_events
+from proxy.shm.profile_table import DialogProfileTable
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.shm.table_ids import (
     DIALOGS_TABLE_ID,
     GATEWAY_STATES_TABLE_ID,
@@ -60,7 +60,7 @@ from workers.clusterer import message_relays, saved_state
 from workers.clusterer.bus import QUEUE_SIZE_BY_CHANNEL
 from workers.clusterer.gateway_quotas import (
     UNLIMITED_QUOTA,
-    GatewayCallCountScanner,
+    BackgroundGatewayCallCounter,
     GatewayChannelCounters,
 )
 from workers.clusterer.nodes import configured_nodes
@@ -148,7 +148,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, cont
         each.membership.on_heartbeat(2, beat, 0, WALL)
     clusterer.set_reachable(2)
     assert clusterer.history_event_relay.send(
-        bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + join_events(bodies)
+        bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + concatenate_events(bodies)
     )
     kind = FrameKind.HISTORY_EVENT_BATCH if steady_ms else FrameKind.HISTORY_EVENT
     sent = [body for _, body in clusterer.sent(kind)]
@@ -229,7 +229,7 @@ def test_invalid_peer_frames_are_counted(clusterer, context):
         (
             FrameKind.COUNTS,
             4,
-            ProfileAndRateCountsReport(()).encode(),
+            CallAndRateCountsMessage(()).encode(),
         ),  # sent before the peer's last restart
     ):
         for _ in range(2):
@@ -338,14 +338,16 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, context):
         "status": False,
     }
     assert clusterer.run_command("set_cap_status", **pipes) == ""
-    context.tables.cluster_state.set_clusterer_run_id(clusterer.topology.saved_state.start_epoch)
+    context.tables.cluster_state.set_clusterer_instance_id(
+        clusterer.topology.saved_state.start_epoch
+    )
     successor = Clusterer(context)
     assert successor.nodes == clusterer.nodes
-    successor.commands.clear_node_removals()
+    successor.commands.discard_saved_remove_node_commands()
     left = [name for name, _ in successor.topology.saved_state.operator_commands_in_effect]
     assert left == [*["set_status"] * 4, "set_cap_status"]
     assert Clusterer(context).nodes == {1: {2}, 2: {2}}, "a cleared removal is not applied again"
-    context.tables.cluster_state.set_clusterer_run_id(0)
+    context.tables.cluster_state.set_clusterer_instance_id(0)
     assert Clusterer(context).nodes == {1: {2}, 2: {2, 3}}, (
         "a newly started server ignores the saved commands"
     )
@@ -446,20 +448,20 @@ def test_command_results_are_limited_to_status_page_size(clusterer):
 
 def test_epoch_increases_despite_clock_rollback_or_lost_file(context):
     (context.config.node.runtime_dir / "cluster.new").write_bytes(b"left by a death" * 99)
-    first = saved_state.load_saved_state(context, WALL)
+    first = saved_state.load_clusterer_state_file(context, WALL)
     assert first.start_epoch == WALL
-    second = saved_state.load_saved_state(context, 5)
+    second = saved_state.load_clusterer_state_file(context, 5)
     assert second.start_epoch == WALL + 1
     assert second.file.stat().st_mode & 0o007 == 0
     second.file.unlink()
-    context.tables.cluster_state.set_clusterer_run_id(second.start_epoch)
-    third = saved_state.load_saved_state(context, 5)
+    context.tables.cluster_state.set_clusterer_instance_id(second.start_epoch)
+    third = saved_state.load_clusterer_state_file(context, 5)
     assert third.start_epoch == WALL + 2
     nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
     more = b'{"epoch": "1", "nodes": [["1"], 1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
     for damaged in (b"[1]", nonsense % saved_state.MAX_START_EPOCH, more):
         third.file.write_bytes(damaged)
-        state = saved_state.load_saved_state(context, WALL + 9)
+        state = saved_state.load_clusterer_state_file(context, WALL + 9)
         assert (
             state.start_epoch,
             state.node_rows,
@@ -475,7 +477,7 @@ def test_epoch_increases_despite_clock_rollback_or_lost_file(context):
 
 
 def test_state_file_write_failure_is_logged_once(context, lines):
-    memory = saved_state.load_saved_state(context, WALL)
+    memory = saved_state.load_clusterer_state_file(context, WALL)
     good, bad = memory.file, memory.file / "below a file"
     logged = []
     for memory.file in (bad, bad, good, bad):
@@ -489,10 +491,10 @@ def test_synced_state_survives_restart(clusterer, context):
     clusterer.topology.clusters[1].anti_entropy.mark_initial_sync_complete("an operator said so")
     clusterer.topology.clusters[1].link_by_peer[2].receiver.state = ReplicationLinkState.CATCHING_UP
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
-    assert saved_state.load_saved_state(context, WALL).synced_clusters == [1]
+    assert saved_state.load_clusterer_state_file(context, WALL).synced_clusters == [1]
     clusterer.topology.clusters[1].anti_entropy.has_completed_initial_sync = False
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
-    assert saved_state.load_saved_state(context, WALL).synced_clusters == [], (
+    assert saved_state.load_clusterer_state_file(context, WALL).synced_clusters == [], (
         "a cluster that is no longer synced is not saved as synced"
     )
 
@@ -529,12 +531,12 @@ def test_failed_state_file_write_is_retried(clusterer):
 
 @pytest.mark.parametrize("is_same", [True, False])
 def test_recreated_table_is_not_synced(is_same, context):
-    before = saved_state.load_saved_state(context, WALL)
+    before = saved_state.load_clusterer_state_file(context, WALL)
     before.synced_clusters = [1, "2"]
     before.replicated_table_hash_seeds = before.replicated_table_hash_seeds if is_same else [5]
     before.node_rows, before.reachable_peers = [["1", None]], [2, 3]
     before.write()
-    after = saved_state.load_saved_state(context, WALL)
+    after = saved_state.load_clusterer_state_file(context, WALL)
     expected = ([1] if is_same else [], before.node_rows, before.reachable_peers)
     assert (after.synced_clusters, after.node_rows, after.reachable_peers) == expected
     clusters = Clusterer(context).topology.clusters.values()
@@ -549,9 +551,9 @@ def test_node_that_lost_a_policy_table_is_not_synced(context, tmp_path):
     results = []
     for number, seed in enumerate((5, 5, 6)):
         context.tables.script_tables = {
-            "notes": ScriptRecordStore.create(f"{tmp_path}/{number}", 9, seed=seed)
+            "notes": SharedKeyValueStore.create(f"{tmp_path}/{number}", 9, seed=seed)
         }
-        memory = saved_state.load_saved_state(context, WALL)
+        memory = saved_state.load_clusterer_state_file(context, WALL)
         results.append(memory.synced_clusters)
         memory.synced_clusters = [1]
         memory.write()
@@ -582,7 +584,7 @@ def test_synced_state_is_kept_while_node_list_is_unknown(clusterer):
 
 def test_gateway_channels_are_divided_in_one_cluster_only(context):
     context.config = context.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
-    context.tables.dialog_profiles = ProfileTable.create(None, 16, 16)
+    context.tables.dialog_profiles = DialogProfileTable.create(None, 16, 16)
     topology = Clusterer(context).topology
     assert [
         topology.clusters[cluster_id].replication.this_node_supports_gateway_quotas
@@ -606,9 +608,9 @@ def test_gateway_channels_are_divided_in_one_cluster_only(context):
 def test_first_gateway_reports_resized_limit_and_channel_demand(context):
     context.config = context.config.model_copy(update={"gateways": SETS})
     gateways = context.tables.gateways = GatewayTable.create(None, 1)
-    counters, results = GatewayChannelCounters(context, ProfileTable.create(None, 16, 16)), []
+    counters, results = GatewayChannelCounters(context, DialogProfileTable.create(None, 16, 16)), []
     for refused in (3, 3, -6, 0):  # the statistics may be reset
-        results.append(counters.gateway_usage(frozenset())[b"north"])
+        results.append(counters.active_calls_by_gateway(frozenset())[b"north"])
         row = gateways.find_or_allocate_row(b"north", 1)
         gateways.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 1 + 20)
         gateways.increment_counter(row, OVER_CALL_LIMIT_COUNTER, refused)
@@ -621,17 +623,17 @@ def test_first_gateway_reports_resized_limit_and_channel_demand(context):
 
 
 def test_removed_or_unlimited_gateway_rejects_no_calls(context, monkeypatch):
-    members = ProfileTable.create(None, 16, 1_000)
+    members = DialogProfileTable.create(None, 16, 1_000)
     context.config = context.config.model_copy(update={"gateways": SETS})
     counters = GatewayChannelCounters(context, members)
     assert members.add_dialog_within_limit(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
     assert counters.set_quota(b"gone", 10 * COUNT_WHEN_QUOTA_IS_FULL) == 1
     # so one pass covers 950 of 1,000 members
-    monkeypatch.setattr(GatewayCallCountScanner, "CALLS_PER_SCAN_BATCH", 19)
-    assert counters.gateway_usage(frozenset()) is None, (
+    monkeypatch.setattr(BackgroundGatewayCallCounter, "CALLS_PER_SCAN_BATCH", 19)
+    assert counters.active_calls_by_gateway(frozenset()) is None, (
         "usage is unknown until the scan is complete"
     )
-    trunks = counters.gateway_usage(frozenset())
+    trunks = counters.active_calls_by_gateway(frozenset())
     assert {name: each[:2] for name, each in trunks.items()} == {
         b"north": (30, 0),
         b"gone": (UNLIMITED_QUOTA, 1),
@@ -639,7 +641,7 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(context, monkeypatch):
 
 
 def test_gateway_limits_follow_last_reload(context):
-    counters, results = GatewayChannelCounters(context, ProfileTable.create(None, 16, 16)), []
+    counters, results = GatewayChannelCounters(context, DialogProfileTable.create(None, 16, 16)), []
     north, both = GatewayEntry("north", "sip:192.0.2.8", calls=30), "pstn=4;transcoding=2"
     with_resources = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
     for members in ([north, with_resources], [north]):
@@ -648,21 +650,28 @@ def test_gateway_limits_follow_last_reload(context):
             reload_if_changed=lambda sets: True, gateway_sets=groups
         )
         results.append(
-            {name: each.max_calls for name, each in counters.gateway_usage(frozenset()).items()}
+            {
+                name: each.max_calls
+                for name, each in counters.active_calls_by_gateway(frozenset()).items()
+            }
         )
     assert results == [{b"north": 30, **with_resources.resource_limits}, {b"north": 30}]
 
 
 @pytest.mark.parametrize("is_full", [True, False])
 def test_gateway_channel_assignment_is_retried(is_full):
-    members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
-    survey, quota_key, placed = GatewayCallCountScanner(members, 7), gateway_quota_key(b"north"), []
+    members, north = DialogProfileTable.create(None, 16, 2), frozenset({b"north"})
+    survey, quota_key, placed = (
+        BackgroundGatewayCallCounter(members, 7),
+        gateway_quota_key(b"north"),
+        [],
+    )
     survey.tick(frozenset(), frozenset(), 0.0)
     assert members.add_dialog_within_limit(GATEWAY_CALLS_PROFILE + b"\0north", call_of(1), 7, 0, 1)
     if is_full:
         for number in range(2, members.member_slot_count + 1):
             members.add_dialog_within_limit(b"other\0", call_of(number), 7, 0, 1)
-        free_slot = partial(members.remove_member, b"other\0", call_of(2), 1)
+        free_slot = partial(members.remove_dialog_from_profile, b"other\0", call_of(2), 1)
     else:
         stripe_at = (
             layout.HEADER_BYTES
@@ -672,7 +681,7 @@ def test_gateway_channel_assignment_is_retried(is_full):
         free_slot = partial(members.arena.unlock, stripe_at)
     for now, action in (
         (90.0, free_slot),
-        (95.0, partial(members.remove_member, quota_key, call_of(1), 1)),
+        (95.0, partial(members.remove_dialog_from_profile, quota_key, call_of(1), 1)),
         (999.0, int),
     ):
         assert survey.tick(north, frozenset(), now)
@@ -689,7 +698,7 @@ def test_ended_call_releases_gateway_channel(by_another_node, context, tmp_path)
     dialog = {"enabled": True, "profiles": ["caller"], "profiles_no_value": ["abroad"]}
     context.config = context.config.model_copy(update={"dialog": DialogSettings(**dialog)})
     calls = context.tables.dialogs = DialogTable.create(str(tmp_path / "calls"), 64)
-    members = context.tables.dialog_profiles = ProfileTable.create(None, 16, 16)
+    members = context.tables.dialog_profiles = DialogProfileTable.create(None, 16, 16)
     leg = Leg(state=DialogState.CONFIRMED)
     call = DialogRecord(b"call\0a", state=DialogState.CONFIRMED, callees=[leg])
     call.profiles = [(GATEWAY_CALLS_PROFILE, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
@@ -709,7 +718,9 @@ def test_ended_call_releases_gateway_channel(by_another_node, context, tmp_path)
         ended = encode_dialog(replace(call, state=DialogState.DELETED))
         adapter = create_dialog_adapter(context)
         assert adapter is not None
-        assert adapter.commit(call.key, calls.read_with_commit_stamp(call.key)[1], payload, ended)
+        assert adapter.write_merged_record(
+            call.key, calls.read_with_cas_token(call.key)[1], payload, ended
+        )
     else:
         tracker = create_dialog_tracker(context, HybridClock())
         assert tracker is not None
@@ -811,14 +822,14 @@ def test_node_returning_right_after_start_raises_event(clusterer, context):
         assert [(event.kind, event.user) for event in events] == [
             (EventKind.NODE_BACK, name) for name in expected
         ]
-        assert saved_state.load_saved_state(context, WALL).reachable_peers == [2, 3]
+        assert saved_state.load_clusterer_state_file(context, WALL).reachable_peers == [2, 3]
 
 
 def test_new_node_saves_all_peers_it_has_reached(clusterer, context):
     report = ClusterStatusReporter(clusterer.topology, {})
     for node in (2, 3):
         clusterer.set_reachable(node), report.tick(node, WALL)
-    assert saved_state.load_saved_state(context, WALL).reachable_peers == [2, 3]
+    assert saved_state.load_clusterer_state_file(context, WALL).reachable_peers == [2, 3]
 
 
 def test_status_shows_time_since_last_peer_frame(clusterer, context):
@@ -854,7 +865,7 @@ def test_removed_node_is_not_reported_as_lost(clusterer, context):
     assert clusterer.run_command("remove_node", cluster=2, node=3) == ""
     report.tick(PEER_DISCOVERY_GRACE_MS + 1, WALL)
     assert context.tables.history_event_inbox.is_empty
-    assert saved_state.load_saved_state(context, WALL).reachable_peers == [2]
+    assert saved_state.load_clusterer_state_file(context, WALL).reachable_peers == [2]
 
 
 def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, context):
@@ -890,7 +901,7 @@ def test_cluster_shares_only_configured_tables(context):
 def test_all_policy_tables_are_compared(context, tmp_path):
     names = ("a", "b", "c")
     context.tables.script_tables = {
-        n: ScriptRecordStore.create(str(tmp_path / n), 64) for n in names
+        n: SharedKeyValueStore.create(str(tmp_path / n), 64) for n in names
     }
     expected = [b"%b\0%d" % (name.encode(), number) for name in names for number in range(9)]
     for key in expected:
@@ -903,11 +914,11 @@ def test_all_policy_tables_are_compared(context, tmp_path):
         adapter.table_for_key(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")
     ]
     assert tables == [*context.tables.script_tables.values(), None]
-    assert adapter.body_to_replicate(expected[0], b"record") is None, (
+    assert adapter.encode_record_for_peers(expected[0], b"record") is None, (
         "a peer would reject the whole frame"
     )
     remote = encode_record(ScriptTableRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
-    assert adapter.commit(b"b\0key", 0, None, remote)
+    assert adapter.write_merged_record(b"b\0key", 0, None, remote)
     assert context.tables.script_tables["b"].read(b"b\0key") == remote
     store, cutoffs = (
         open_replicated_table_store(context, ["location", "tables"]),
@@ -930,10 +941,10 @@ def test_all_policy_tables_are_compared(context, tmp_path):
         store.exclude_tables(excluded)  # while a node of an earlier version is reachable
         assert store.tables == included
     encoder = ChangeEncoder(AntiEntropyDigests(), store.record_codec_by_table_id, set())
-    encoder.begin_collecting_changes(0)
+    encoder.begin_change_batch(0)
     for key in (*keys, expected[0]):
         context.tables.change_ring.append_change(SCRIPT_TABLES_TABLE_ID, key)
-    assert (store.read_changes(9, 0, encoder), encoder.change_count) == (3, 1)
+    assert (store.encode_unread_changes(9, 0, encoder), encoder.change_count) == (3, 1)
 
 
 def test_reload_applies_nodes_from_file_but_keeps_database_nodes(context):
@@ -946,7 +957,7 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(context):
                 nodes="known", peer_public_keys={9: b"old"}, set_nodes=calls.append
             ),
             command_executor=SimpleNamespace(
-                clear_node_removals=lambda: calls.append("removed ones are back")
+                discard_saved_remove_node_commands=lambda: calls.append("removed ones are back")
             ),
         )
         commit = ClustererProcess.prepare_reload(process, context)

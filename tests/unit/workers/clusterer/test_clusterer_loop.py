@@ -26,7 +26,7 @@ from proxy.registrar import binding
 from proxy.registrar.edit import LocationEditor
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.table_ids import (
     CHANGE_LOG_READER_ID_FOR_CLUSTER,
     CHANGE_LOG_READER_ID_FOR_STORAGE,
@@ -38,7 +38,7 @@ from proxy.storage.queries import (
     QueryStatus,
     StorageQuery,
     decode_storage_query,
-    encode_result_part,
+    encode_query_result_chunk,
 )
 from proxy.versions.hlc import HybridClock
 from tests.support.cluster.frame_text import describe_frame
@@ -50,16 +50,16 @@ from workers.clusterer import process as module
 from workers.clusterer import tag_watch
 from workers.clusterer.keys import generate_key_pair
 from workers.clusterer.process import ClustererProcess
-from workers.clusterer.saved_state import load_saved_state
+from workers.clusterer.saved_state import load_clusterer_state_file
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.replicated_data import OPENSIPS_CAPABILITY_BY_COUNTER_TYPE
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import ChangeReaderWaker
+from workers.system.wakeups import ChangeLogNotifier
 
 WALL = 1_700_000_000_000
 MANY = range(2, 30)
@@ -163,7 +163,11 @@ class World:
         """Record the clusterer's externally visible state if it has changed."""
         tables, tags = self.context.tables, self.peer.sharing_tags
         page = orjson.loads(tables.cluster_status.read())
-        active = [tag for tag in tags.names if tables.cluster_state.is_active_for_tag(tag.encode())]
+        active = [
+            tag
+            for tag in tags.names
+            if tables.cluster_state.is_sharing_tag_active_here(tag.encode())
+        ]
         holders = [tags.get(tag).active_node for tag in tags.names]
         bad = tables.process_table.counter_total(CLUSTER_BAD_FRAMES)
         reason = page["clusters"][0]["status"]["why"].partition(":")[0]
@@ -193,10 +197,10 @@ class World:
 def world(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_RING_READERS)]
     context.stop_fd, context.supervisor_liveness_fd, *context.eventfds_of_change_readers = fds
-    context.waker_for_table_change_readers = ChangeReaderWaker(
+    context.waker_for_table_change_readers = ChangeLogNotifier(
         context.tables.change_ring, context.eventfds_of_change_readers
     )
-    context.clusterer_mailbox = Mailbox.open(1 << 16)
+    context.clusterer_mailbox = IpcMailbox.open(1 << 16)
     world, addresses = World(context), Addresses()
     world.addresses = addresses
     world.end_naps = []
@@ -304,7 +308,7 @@ def schedule_timeline_steps(world, context) -> None:
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
             editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
-        context.waker_for_table_change_readers.wake()
+        context.waker_for_table_change_readers.wake_readers()
 
     def register_at_peer(*users: int) -> None:
         """Register phones at the peer while the local storage process sleeps."""
@@ -369,9 +373,9 @@ def test_secure_clusterer_startup(of_database, world, context, lines, tmp_path):
     keys = {"insecure": False, "key_file": tmp_path / "key", "peer_keys": {2: "x" * 40}}
     generate_key_pair(keys["key_file"])
     with_cluster(context, **keys, tags={}, from_database=of_database)
-    memory = load_saved_state(context, WALL)
+    memory = load_clusterer_state_file(context, WALL)
     memory.operator_commands_in_effect = [("remove_node", {"cluster": CLUSTER, "node": 2})]
-    memory.write(), context.tables.cluster_state.set_clusterer_run_id(memory.start_epoch)
+    memory.write(), context.tables.cluster_state.set_clusterer_instance_id(memory.start_epoch)
     world.now, process = 9_000, ClustererProcess(context)
     process.run_iteration(())
     assert [cluster.link_by_peer for cluster in process.clusters_by_id.values()] == [{}] * (
@@ -391,9 +395,9 @@ def test_secure_clusterer_startup(of_database, world, context, lines, tmp_path):
         lambda: process.cluster_topology.set_nodes([]),
     ):
         process.run_iteration(())
-        assert process.arm_wakeups_and_get_poll_timeout_ms() > 0
+        assert process.prepare_poll_timeout_ms() > 0
         update()
-        assert process.arm_wakeups_and_get_poll_timeout_ms() == 0
+        assert process.prepare_poll_timeout_ms() == 0
 
 
 def with_cluster(context: ChildProcessContext, **settings: object) -> None:
@@ -404,7 +408,7 @@ def with_cluster(context: ChildProcessContext, **settings: object) -> None:
 def nodes_in_the_database(context: ChildProcessContext, *nodes: int) -> None:
     """Save `nodes` as if a previous clusterer had read them from the database."""
     with_cluster(context, from_database=True)
-    memory = load_saved_state(context, WALL)
+    memory = load_clusterer_state_file(context, WALL)
     memory.node_rows = [
         [f"{n}", f"{CLUSTER}", f"{n}", f"bin:127.0.0.{n}:5555", "1", "3", "50", None, None, None]
         for n in nodes
@@ -421,7 +425,10 @@ def test_tag_survives_clusterer_restart_with_nodes_from_database(world, context)
     world.join(process.clusters_by_id[CLUSTER])
     world.now, world.inbox = 1, [ROWS_RESPONSE]
     process.run_iteration(())
-    assert (page.sharing_tag_state_version(b"vip"), page.is_active_for_tag(b"vip")) == (epoch, True)
+    assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) == (
+        epoch,
+        True,
+    )
 
 
 def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, context):
@@ -444,7 +451,7 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, context):
     context.config = context.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
     with_cluster(context, contents=("profiles",))
     context.tables.dialogs = DialogTable.create(str(context.config.node.runtime_dir / "calls"), 64)
-    context.tables.dialog_profiles = ProfileTable.create(None, 16, 16)
+    context.tables.dialog_profiles = DialogProfileTable.create(None, 16, 16)
     assert context.tables.dialog_profiles.add_dialog_within_limit(b"trunk\0a", bytes(16), 7, 0, 1)
     process = ClustererProcess(context)
     world.join(process.clusters_by_id[CLUSTER])
@@ -475,19 +482,19 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, context):
 def test_reload_command_completes_once_nodes_are_loaded(world, context):
     nodes_in_the_database(context)
     process = ClustererProcess(context)
-    assert process.arm_wakeups_and_get_poll_timeout_ms() == 0
+    assert process.prepare_poll_timeout_ms() == 0
     context.clusterer_mailbox.put(command_message("reload"))
     process.run_iteration(())
     assert (
         process.command_executor.error_by_command_id,
-        process.arm_wakeups_and_get_poll_timeout_ms(),
+        process.prepare_poll_timeout_ms(),
     ) == ({}, 0)
     ((*_, query),) = context.tables.storage_query_inbox.pop_batch(9)
     part = QueryResultPart(
         decode_storage_query(query).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
     )
     context.clusterer_mailbox.put(
-        bytes((InternalMessage.STORAGE_RESULT,)) + encode_result_part(part)
+        bytes((InternalMessage.STORAGE_RESULT,)) + encode_query_result_chunk(part)
     )
     process.run_iteration(())
     assert orjson.loads(context.tables.cluster_status.read())["answers"] == {"5": ""}
@@ -547,7 +554,7 @@ class Paced:
         """Run one loop iteration; return the times of its ticks and the next poll timeout."""
         self.tick_times, self.world.inbox = [], [ROWS_RESPONSE] * frames
         self.process.run_iteration(ready)
-        return self.tick_times[::2], self.process.arm_wakeups_and_get_poll_timeout_ms()
+        return self.tick_times[::2], self.process.prepare_poll_timeout_ms()
 
 
 @pytest.fixture
@@ -591,7 +598,7 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
         return paced.run_iteration(frames=1)[0]
 
     assert [tick_after_frame() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
-    assert process.arm_wakeups_and_get_poll_timeout_ms() == 1
+    assert process.prepare_poll_timeout_ms() == 1
     process.request_immediate_tick()
     assert tick_after_frame() == [1_000]
     paced.world.now += 1
@@ -604,8 +611,8 @@ def test_unread_change_waits_only_for_next_tick(paced):
     process.table_change_ring.append_change(LOCATION_TABLE_ID, b"somebody")
     for process.replication_loop_pacer.next_tick_at in (990, 1_001):
         process.next_tick_at = 9_000
-        waits.append((process.arm_wakeups_and_get_poll_timeout_ms(), process.next_tick_at))
-        process.replicated_table_stores[0].read_changes(
+        waits.append((process.prepare_poll_timeout_ms(), process.next_tick_at))
+        process.replicated_table_stores[0].encode_unread_changes(
             9, 0, paced.clusters[0].replication.change_encoder
         )
     assert waits == [(0, 990), (1, 1_001)]

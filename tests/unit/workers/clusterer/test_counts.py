@@ -17,12 +17,12 @@ from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.profile_table import DialogProfileTable
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import REQUEST_ADMITTED, RateLimitTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
-from workers.clusterer.counts import ClusterCountExchange
+from workers.clusterer.counts import CallAndRateCountReplicator
 from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
 
@@ -35,8 +35,8 @@ class Site:
 
     def __init__(self, number: int, sites: Sites, contents: list[str], pair: list[int]) -> None:
         self.number, self.sites = number, sites
-        self.pipes = RateLimitTable.create(None, 2_000, RateLimitTiming(), seed=number)
-        self.profiles = ProfileTable.create(None, 1_000, 4_000, seed=number)
+        self.pipes = RateLimitTable.create(None, 2_000, RateLimitIntervals(), seed=number)
+        self.profiles = DialogProfileTable.create(None, 1_000, 4_000, hash_seed=number)
         with TemporaryDirectory() as directory:
             self.dialogs = DialogTable.create(f"{directory}/dialogs", 1_000, seed=number)
         self.page = SharedClusterState.create(None, number, ("vip", "other"))
@@ -77,7 +77,7 @@ class Site:
                     profile_and_rate_limit_counts=self.sites.silent,
                 ),
             )
-        self.counts = ClusterCountExchange(cast(ChildProcessContext, context), clusters)
+        self.counts = CallAndRateCountReplicator(cast(ChildProcessContext, context), clusters)
 
     def call(self, number: int, tag: bytes = b"vip", key: bytes = KEY) -> bytes:
         """Add a call to the dialog table and to a profile, and return its dialog ID."""
@@ -101,7 +101,9 @@ class Site:
         return did
 
     def hang_up(self, did: bytes, key: bytes = KEY) -> None:
-        assert self.profiles.remove_member(key, did, (WALL + self.sites.trio.now) // 1000)
+        assert self.profiles.remove_dialog_from_profile(
+            key, did, (WALL + self.sites.trio.now) // 1000
+        )
 
     def size(self, key: bytes = KEY) -> int:
         return self.profiles.member_count(key, (WALL + self.sites.trio.now) // 1000)
@@ -302,7 +304,7 @@ def test_peer_counts_leave_capacity_for_local_values():
             COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1
         )
     sites.run(4_000)
-    values = two.profiles.counts_by_prefix(b"trunk", WALL // 1000)
+    values = two.profiles.dialog_counts_by_key_prefix(b"trunk", WALL // 1000)
     assert (
         0.65 * two.profiles.profile_entry_capacity
         < len(values)
@@ -315,9 +317,9 @@ def test_peer_counts_leave_capacity_for_local_values():
         COUNT_KIND_DIALOG_PROFILE, values[0][0], 7
     )
     sites.run(500)
-    assert (values[0][0], 0, 7) in two.profiles.counts_by_prefix(b"trunk", WALL // 1000), (
-        "an existing value is still updated"
-    )
+    assert (values[0][0], 0, 7) in two.profiles.dialog_counts_by_key_prefix(
+        b"trunk", WALL // 1000
+    ), "an existing value is still updated"
     two.call(1)
     assert two.size() == 1
     for key, *_ in values:
@@ -473,7 +475,7 @@ def test_rate_limit_is_cluster_wide(algorithm):
     sites = Sites()
     one, two = sites.nodes
     for site in (one, two):
-        site.pipes.find_or_create_pipe(b"p", 100, algorithm, sites.trio.now)
+        site.pipes.find_or_create_limiter(b"p", 100, algorithm, sites.trio.now)
     limit = 100 if algorithm == ALGORITHM_SLOT_BASED_TAILDROP else 10  # the window is ten seconds
     passed = one.passing(algorithm, limit, 60)
     sites.run(600)
@@ -518,7 +520,10 @@ def test_pipe_learns_peer_counts_within_one_update_interval(is_new):
     ) == (5, 3)
     sites.run(3_000)
     if is_new:
-        assert (two.pipes.pipe_count, two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 1)) == (0, 1)
+        assert (two.pipes.limiter_count, two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 1)) == (
+            0,
+            1,
+        )
         sites.run(200)
     assert two.passing(ALGORITHM_SLOT_BASED_TAILDROP, 10, 10) == 1
 
@@ -544,14 +549,14 @@ def test_idle_pipes_are_reported_as_zero():
         two.passing(ALGORITHM_RED, 10, 1, name)
     sites.run(1_000)
     assert (
-        sites.trio.clusters[2].profile_and_rate_limit_counts.count_from_peer(
+        sites.trio.clusters[2].profile_and_rate_limit_counts.get_count_of_peer(
             1, COUNT_KIND_RATE_LIMIT, b"p", sites.trio.now
         )
         == 5
     )
     sites.run(40_000)
     assert (
-        sites.trio.clusters[2].profile_and_rate_limit_counts.count_from_peer(
+        sites.trio.clusters[2].profile_and_rate_limit_counts.get_count_of_peer(
             1, COUNT_KIND_RATE_LIMIT, b"p", sites.trio.now
         )
         == 0
@@ -565,9 +570,9 @@ def test_counts_are_resent_when_reenabled():
     one.call(1)
     sites.run(1_000)
     counts = sites.trio.clusters[1].profile_and_rate_limit_counts
-    counts.set_exchange_enabled(COUNT_KIND_DIALOG_PROFILE, False)
+    counts.set_replication_enabled(COUNT_KIND_DIALOG_PROFILE, False)
     sites.run(1_000)
     assert two.size() == 0
-    counts.set_exchange_enabled(COUNT_KIND_DIALOG_PROFILE, True)
+    counts.set_replication_enabled(COUNT_KIND_DIALOG_PROFILE, True)
     sites.run(1_000)
     assert two.size() == 1

@@ -14,7 +14,7 @@ from proxy.storage.queries import (
     QueryResultPart,
     QueryStatus,
     decode_storage_query,
-    encode_result_part,
+    encode_query_result_chunk,
 )
 from tests.support.cluster.node_rows import row
 from workers.clusterer.database_nodes import (
@@ -29,7 +29,7 @@ from workers.clusterer.nodes import (
     parse_node_rows,
 )
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.value_types import Endpoint
 
 
@@ -37,7 +37,7 @@ class Table:
     """Fake `clusterer` table that records the node lists derived from it."""
 
     def __init__(self) -> None:
-        self.queries = Mailbox.open(4096)
+        self.queries = IpcMailbox.open(4096)
         self.logged: list[tuple[str, object]] = []
         log = SimpleNamespace(
             error=lambda event, **arguments: self.logged.append((event, arguments))
@@ -63,7 +63,7 @@ class Table:
         self.results: list[tuple[int, str]] = []
         commands: Any = SimpleNamespace(
             replay_saved_commands=lambda: self.calls.append("resume"),
-            clear_node_removals=lambda: self.calls.append("clear removals"),
+            discard_saved_remove_node_commands=lambda: self.calls.append("clear removals"),
             publish_command_result=lambda *result: self.results.append(result),
         )
         self.nodes = NodeListLoader(topology, commands)
@@ -79,7 +79,7 @@ class Table:
         self.nodes.tick(self.now)
         for query in self.queries.pop_messages(9):
             number = decode_storage_query(query).query_id
-            part = encode_result_part(QueryResultPart(number, status, False, list(rows)))
+            part = encode_query_result_chunk(QueryResultPart(number, status, False, list(rows)))
             assert self.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
         return [
             cluster_node.node_id for cluster_node in self.node_lists[-1] if cluster_node.enabled
@@ -131,7 +131,7 @@ def test_result_of_earlier_query_does_not_complete_reload(table):
     table.nodes.tick(NODE_LIST_POLL_INTERVAL_MS)
     ((*_, number, _),) = map(decode_storage_query, table.queries.pop_messages(9))
     table.nodes.reload(7)
-    part = encode_result_part(QueryResultPart(number, QueryStatus.ANSWERED, False, [row(1)]))
+    part = encode_query_result_chunk(QueryResultPart(number, QueryStatus.ANSWERED, False, [row(1)]))
     assert table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
     assert table.results == []
     table.nodes.reload(8)
@@ -155,7 +155,7 @@ def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
     )
     for rows, more in (([row(1)], True), ([row(2), row(3)], False)):
         assert table.node_lists == []
-        part = encode_result_part(
+        part = encode_query_result_chunk(
             QueryResultPart(query_batches[-1][0], QueryStatus.ANSWERED, more, rows)
         )
         table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)

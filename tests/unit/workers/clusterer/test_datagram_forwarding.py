@@ -14,7 +14,7 @@ from proxy.cluster.link import PeerLink
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import counters as counter_ids
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import ProcessTable
 from proxy.sip.scanner import hash_call_id
 from workers.clusterer.anycast_relay import AnycastForwarder
@@ -32,7 +32,10 @@ class Node:
     """Fake environment of one node's `AnycastForwarder`; its second worker owns the call."""
 
     def __init__(self, number: int, peer: int) -> None:
-        self.first, self.inbox = Inbox.create(None, 4096), Inbox.create(None, 4096)
+        self.first, self.inbox = (
+            InterProcessQueue.create(None, 4096),
+            InterProcessQueue.create(None, 4096),
+        )
         self.slots = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
         worker_table = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1])

@@ -22,7 +22,7 @@ from proxy.limits import counters as counter_ids
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.shm import layout
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from tests.support.calls.call_messages import in_dialog_request, invite, response
@@ -99,7 +99,9 @@ def test_commit_that_loses_race_leaves_no_profile_member(pair):
     body = pair.a.body()
     assert body is not None
     other = Node(Path(pair.b.table.arena.path).parent, 3)
-    assert not other.adapter.commit(KEY, 77, None, body), "the record has changed meanwhile"
+    assert not other.adapter.write_merged_record(KEY, 77, None, body), (
+        "the record has changed meanwhile"
+    )
     assert other.profile_size() == 0
 
 
@@ -109,7 +111,9 @@ def test_undeclared_profile_is_ignored(pair):
     record.profiles = [(b"other", b""), (b"all", b"x"), (b"caller", b"alice")]
     record.version += 1
     assert pair.b.merge(KEY, encode_dialog_record(record))
-    assert [row[0] for row in pair.b.members.counts_by_prefix(b"", 0)] == [b"caller\0alice"]
+    assert [row[0] for row in pair.b.members.dialog_counts_by_key_prefix(b"", 0)] == [
+        b"caller\0alice"
+    ]
 
 
 def test_bye_on_one_node_ends_dialog_on_both(pair):
@@ -196,7 +200,7 @@ def test_callee_leg_is_found_after_peer_reorders_legs(pair):
         record.callees.insert(0, Leg(b"other", b"sip:c@192.0.2.3", state=DialogState.DELETED))
         return True
 
-    assert dialog.edit_record(reorder)
+    assert dialog.modify_record(reorder)
     pair.b.replicate_from(pair.a)
     assert matched.on_bye_response(2, 200)
     assert [leg.cseq for leg in matched.record().callees] == [0, 0]
@@ -296,9 +300,11 @@ def test_record_that_peer_would_reject_is_not_sent(pair):
     dialog = pair.up()
     invalid = replace(dialog.record(), from_uri=b"sip:a\x01@b")
     payload = encode_dialog_record(invalid)
-    assert pair.a.table.commit(KEY, dialog.commit_stamp, payload, invalid.next_check_at, 0)
+    assert pair.a.table.commit(KEY, dialog.cas_token, payload, invalid.next_check_at, 0)
     assert pair.a.body() is None
-    assert pair.a.adapter.body_to_replicate(b"no key of a call", dialog.encoded_record) is None
+    assert (
+        pair.a.adapter.encode_record_for_peers(b"no key of a call", dialog.encoded_record) is None
+    )
     assert pair.a.process_table.counters(1).get(counter_ids.CORRUPT_SHM_RECORDS) == 2
 
 
@@ -307,7 +313,9 @@ def test_corrupt_record_is_replaced(pair):
     body = encode_dialog_record(
         DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")])
     )
-    assert pair.b.adapter.commit(KEY, pair.b.table.read_with_commit_stamp(KEY)[1], b"garbage", body)
+    assert pair.b.adapter.write_merged_record(
+        KEY, pair.b.table.read_with_cas_token(KEY)[1], b"garbage", body
+    )
     assert pair.b.profile_size() == 1
 
 
@@ -361,7 +369,7 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
     location = BindingsReplicationAdapter(
         LocationTable.create(str(tmp_path / "location.table"), 64)
     )
-    ring = TableChangeRing.create(None, 1_024)
+    ring = ChangeLogRingBuffer.create(None, 1_024)
     store = ReplicatedTableStore(ring, [pair.a.adapter, location])
     assert store.tables == (LOCATION_TABLE_ID, DIALOGS_TABLE_ID), (
         "the order is the same on every node"
@@ -372,8 +380,8 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
         assert pair.a.tracker.create(invite(number), b"s:1") is not None
         assert location.table.commit(b"u%d@example.com" % number, 0, encode_bindings([phone]), 0, 1)
     encoder = ChangeEncoder(AntiEntropyDigests(), store.record_codec_by_table_id, set())
-    encoder.begin_collecting_changes(0)
-    assert store.read_changes(1_000, 0, encoder) == encoder.change_count == 80
+    encoder.begin_change_batch(0)
+    assert store.encode_unread_changes(1_000, 0, encoder) == encoder.change_count == 80
     for limit in (7, 1_000):
         tables = [
             table for batch in iter_batches(store.scan_records, limit) for table, _, _ in batch
@@ -388,5 +396,5 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
         assert Counter(table for table, _, _ in records) == expected
         for table, key, _ in [(LOCATION_TABLE_ID, b"gone", b""), *records]:
             ring.append_change(table, key)
-        assert store.read_changes(7, 0, encoder) == 7
-        assert store.read_changes(1_000, 0, encoder) == len(records) + (not excluded) - 7
+        assert store.encode_unread_changes(7, 0, encoder) == 7
+        assert store.encode_unread_changes(1_000, 0, encoder) == len(records) + (not excluded) - 7

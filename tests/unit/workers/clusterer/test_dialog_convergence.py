@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import FLAG_CDR_WRITTEN
-from proxy.dialog.outcome_certainty import compare_outcome_certainty
+from proxy.dialog.outcome_certainty import compare_dialog_copies_by_reliability
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.sweep import DialogSweep
 from proxy.errors import PolicyAborted
@@ -133,7 +133,7 @@ def test_all_nodes_converge_on_same_dialogs(opening_length, steps):
             if key == KEY:
                 # A CDR is written again only for a more certain outcome (R24).
                 assert record.flags & FLAG_CDR_WRITTEN or all(
-                    compare_outcome_certainty(payload, written) > 0
+                    compare_dialog_copies_by_reliability(payload, written) > 0
                     for did, written in calls.written
                     if did == record.did
                 )

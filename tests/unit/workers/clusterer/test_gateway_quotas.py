@@ -43,8 +43,8 @@ from proxy.shm.gateway_table import (
     STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
-from proxy.shm.history import EventKind, History
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.history import CallAndRegistrationHistory, EventKind
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.versions.hlc import HybridClock
@@ -52,7 +52,7 @@ from tests.support.cluster.gateway_sets import LOCAL_NODE, MEMBERS, SETS, did
 from tests.support.workers.changed_settings import with_setting
 from workers.clusterer.gateway_quotas import (
     UNLIMITED_QUOTA,
-    GatewayCallCountScanner,
+    BackgroundGatewayCallCounter,
     GatewayChannelCounters,
 )
 from workers.control.commands import CommandRegistry, gateways
@@ -62,15 +62,15 @@ from workers.runtime.gateways import (
     GatewayDefinitionSource,
     GatewaySetDefinition,
     build_gateways,
-    find_outdated_enable_overrides,
+    find_outdated_admin_state_overrides,
     is_gateway_enabled,
-    set_enabled_override,
+    override_gateway_admin_state,
 )
-from workers.runtime.recurrence import TimeBasedRuleActivator
+from workers.runtime.recurrence import RoutingScheduleEvaluator
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
-from workers.storage.mirror import record_version_for_time
+from workers.storage.mirror import unix_time_to_record_version
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 from workers.timekeeper import gateways as module
 from workers.timekeeper.gateways import GatewayHealthMonitor
@@ -86,7 +86,7 @@ class Node:
     """Node whose workers occupy gateway channels and whose clusterer sets the quota."""
 
     def __init__(self, context: ChildProcessContext) -> None:
-        self.members = ProfileTable.create(None, 100, 1_000)
+        self.members = DialogProfileTable.create(None, 100, 1_000)
         self.gateways = GatewayTable.create(None, 8)
         self.row = self.gateways.find_or_allocate_row(b"north", 1)
         self.profiles = DialogProfiles(self.members, (), (), True)
@@ -103,7 +103,7 @@ class Node:
         return self.profiles.add_dialog(KEY, did(number), 7, limit, NOW)
 
     def calls(self) -> int:
-        trunks = self.channel_counters.gateway_usage(NO_DEPARTED_NODES)
+        trunks = self.channel_counters.active_calls_by_gateway(NO_DEPARTED_NODES)
         assert trunks is not None
         return trunks[b"north"].active_calls
 
@@ -168,7 +168,7 @@ def test_emergency_calls_bypass_quota_but_count(node):
 
 
 def test_unlimited_gateway_has_no_quota(node):
-    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
+    trunks = node.channel_counters.active_calls_by_gateway(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks.keys() == {b"north"}
     assert node.profiles.add_dialog(GATEWAY_CALLS_PROFILE + b"\0south", did(1), 7, 0, NOW)
@@ -182,7 +182,7 @@ def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
     unlimited = {"north": {"uri": "sip:192.0.2.50"}}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": unlimited})}
     node.context.config = node.context.config.model_copy(update={"gateways": sets})
-    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
+    trunks = node.channel_counters.active_calls_by_gateway(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"].max_calls == UNLIMITED_QUOTA
 
@@ -193,7 +193,7 @@ def test_load_balancer_resources_have_separate_quotas(node):
     node.channel_counters._gateway_definitions = SimpleNamespace(
         reload_if_changed=lambda sets: True, gateway_sets=groups
     )
-    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
+    trunks = node.channel_counters.active_calls_by_gateway(NO_DEPARTED_NODES)
     assert trunks is not None
     assert {name: each.max_calls for name, each in trunks.items()} == entry.resource_limits
     assert [*entry.resource_limits.values()] == [4, 2]
@@ -214,24 +214,24 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
     for call in calls:
         node.members.add_dialog_within_limit(KEY, call, 7, 0, NOW)
     survey, north, left = (
-        GatewayCallCountScanner(node.members, LOCAL_NODE),
+        BackgroundGatewayCallCounter(node.members, LOCAL_NODE),
         frozenset({b"north"}),
         [],
     )
     # so one pass covers 950 of 1,000 members
-    monkeypatch.setattr(GatewayCallCountScanner, "CALLS_PER_SCAN_BATCH", 19)
+    monkeypatch.setattr(BackgroundGatewayCallCounter, "CALLS_PER_SCAN_BATCH", 19)
     for departed, is_known in (({3}, 0), ({3}, 1), ({4}, 0), ({3, 4}, 0), ({3, 4}, 1)):
         assert survey.tick(north, frozenset(departed), 0.0) == is_known
     monkeypatch.undo()
     for number in range(3):
         left.append(survey.orphaned_call_count_by_gateway[b"north"])
-        assert node.members.remove_member(KEY, calls[number], NOW)
+        assert node.members.remove_dialog_from_profile(KEY, calls[number], NOW)
         assert survey.tick(north, frozenset({3, 4}), 90.0 * (number + 1))
     assert left == [8, 7, 6]
 
 
 def test_calls_from_previous_version_get_channels_for_a_minute(node):
-    survey, placed = GatewayCallCountScanner(node.members, LOCAL_NODE), []
+    survey, placed = BackgroundGatewayCallCounter(node.members, LOCAL_NODE), []
     for number, now in enumerate((90.0, 94.0, 96.0, 160.0, 170.0)):
         node.members.add_dialog_within_limit(KEY, did(number), 7, 0, NOW)
         assert survey.tick(frozenset({b"north"}), NO_DEPARTED_NODES, now)
@@ -240,7 +240,7 @@ def test_calls_from_previous_version_get_channels_for_a_minute(node):
 
 
 def test_node_without_limits_skips_call_scan(node):
-    assert GatewayCallCountScanner(node.members, LOCAL_NODE).tick(
+    assert BackgroundGatewayCallCounter(node.members, LOCAL_NODE).tick(
         frozenset(), NO_DEPARTED_NODES, 0.0
     )
 
@@ -248,14 +248,14 @@ def test_node_without_limits_skips_call_scan(node):
 def test_leader_receives_limit_and_demand(node):
     node.gateways.increment_counter(node.row, OVER_CALL_LIMIT_COUNTER, 3)
     node.channel_counters.set_quota(b"north", 5)
-    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
+    trunks = node.channel_counters.active_calls_by_gateway(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"].rejected_calls == 0, (
         "rejections from before the first report are not counted"
     )
     node.gateways.increment_counter(node.row, OVER_CALL_LIMIT_COUNTER, 4)
     node.gateways.write_u32(node.row, CALL_LIMIT_OVERRIDE_FIELD, 21)
-    trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
+    trunks = node.channel_counters.active_calls_by_gateway(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"] == (20, 0, 4, 0)
 
@@ -271,7 +271,7 @@ def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
     assert not node.members.has_profile_entry(gateway_quota_key(b"south")), (
         "a gateway without a limit has no quota group"
     )
-    trunks = node.channel_counters.gateway_usage(frozenset({3}))
+    trunks = node.channel_counters.active_calls_by_gateway(frozenset({3}))
     assert trunks is not None
     assert (trunks[b"north"].active_calls, trunks[b"north"].active_calls_of_down_nodes) == (
         3,
@@ -357,7 +357,7 @@ def test_node_without_gateways_does_not_claim_health_checks(context, berlin):
     berlin.context.config = berlin.context.config.model_copy(update={"gateways": {}})
     berlin.tick()
     assert not [
-        *GatewayStateStore(context.tables.gateway_states, 9, HybridClock()).records_of_kind(
+        *GatewayStateStore(context.tables.gateway_states, 9, HybridClock()).iter_states_of_type(
             RECORD_KIND_SITE_NAME_OF_NODE
         )
     ]
@@ -369,11 +369,13 @@ def test_timekeeper_publishes_site_with_wall_clock_version(context, berlin):
     os.eventfd_write(berlin.context.wakeup_fd, 1)  # a wakeup is pending as well
     before_s = int(time.time())
     assert timekeeper(berlin.context) == 0
-    (fact,) = GatewayStateStore(context.tables.gateway_states, 9, HybridClock()).records_of_kind(
-        RECORD_KIND_SITE_NAME_OF_NODE
-    )
+    (fact,) = GatewayStateStore(
+        context.tables.gateway_states, 9, HybridClock()
+    ).iter_states_of_type(RECORD_KIND_SITE_NAME_OF_NODE)
     assert (
-        record_version_for_time(before_s) <= fact.version < record_version_for_time(before_s + 600)
+        unix_time_to_record_version(before_s)
+        <= fact.version
+        < unix_time_to_record_version(before_s + 600)
     )
     for fd in ended:
         os.close(fd)
@@ -400,9 +402,9 @@ def test_gateway_state_change_is_recorded_in_history_once(context, berlin):
     for down in (True, False):
         berlin.find(down)
         berlin.tick(), berlin.tick()
-    match = History.open_shared(str(context.config.node.runtime_dir / EVENT_HISTORY_FILE)).search(
-        b"north", 9
-    )
+    match = CallAndRegistrationHistory.open_shared(
+        str(context.config.node.runtime_dir / EVENT_HISTORY_FILE)
+    ).search(b"north", 9)
     assert [
         (history_event.kind, history_event.at_ms, history_event.phrase) for history_event in match
     ] == [
@@ -460,7 +462,7 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
     assert len(pings) == 1
     (group,) = berlin.timekeeper._gateway_definitions.gateway_sets.values()
     for enabled, queries in ((False, 1), (True, 2)):
-        set_enabled_override(
+        override_gateway_admin_state(
             group.members[0], enabled, berlin.timekeeper._gateway_state_store, WALL
         )
         berlin.tick()
@@ -502,8 +504,8 @@ def test_each_gateway_with_a_row_is_pinged_and_published(context, monkeypatch):
 def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
     wall_times = []
     monkeypatch.setattr(
-        TimeBasedRuleActivator,
-        "update_active_flags",
+        RoutingScheduleEvaluator,
+        "update_active_time_conditions",
         lambda _, _source, wall: wall_times.append(wall),
     )
     for now in (2.0, 2.9, 3.0):
@@ -554,11 +556,11 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     north = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": {"north": north}})}
     berlin.context.config = berlin.context.config.model_copy(update={"gateways": sets})
-    flow, row, pings = SimpleNamespace(streams_process_state=0), berlin.table.find_row(b"north"), []
+    flow, row, pings = SimpleNamespace(owner_process_state=0), berlin.table.find_row(b"north"), []
     berlin.context.stream_tables = SimpleNamespace(
-        flow_tables=SimpleNamespace(tables=[SimpleNamespace(streams_process_state=0), flow])
+        flow_tables=SimpleNamespace(tables=[SimpleNamespace(owner_process_state=0), flow])
     )
-    for flow.streams_process_state in (0, STREAMS_PROCESS_STATE_ACCEPTING, 0):
+    for flow.owner_process_state in (0, STREAMS_PROCESS_STATE_ACCEPTING, 0):
         berlin.seconds += 60
         berlin.tick()
         pings.append(
@@ -596,7 +598,7 @@ def test_state_change_is_published_again_after_lock_timeout(context, berlin):
 def test_enable_command_applies_until_configured_state_changes(context):
     states = GatewayStateStore(context.tables.gateway_states, LOCAL_NODE, HybridClock())
     for before, expected, now in product((True, False), repeat=3):
-        set_enabled_override(GatewayEntry("north", "", before), expected, states, WALL)
+        override_gateway_admin_state(GatewayEntry("north", "", before), expected, states, WALL)
         results = is_gateway_enabled(GatewayEntry("north", "", now), states)
         assert results == (expected if now == before else now)
 
@@ -618,7 +620,9 @@ def test_command_superseded_by_configuration_does_not_return(context):
         sets = {"a": GatewaySetSettings.model_validate({"probe": 0, "members": members})}
         context.config = context.config.model_copy(update={"gateways": sets})
         if command is not None:
-            set_enabled_override(GatewayEntry("north", "", configured), command, states, WALL)
+            override_gateway_admin_state(
+                GatewayEntry("north", "", configured), command, states, WALL
+            )
         timekeeper.tick(60.0 * index, WALL)
         results.append(not table.is_disabled(row))
     assert results == [False, False, True, False, False, True]
@@ -628,11 +632,11 @@ def test_carrier_command_is_superseded_too_and_truncated_one_ignored(context):
     states = GatewayStateStore(context.tables.gateway_states, LOCAL_NODE, HybridClock())
     source = GatewayDefinitionSource(Path(), context.tables.gateways)
     source.data_from_database = {"carriers": {name: [False, False, "", []] for name in "ab"}}
-    set_enabled_override(GatewayEntry("#a", "", True), False, states, WALL)
+    override_gateway_admin_state(GatewayEntry("#a", "", True), False, states, WALL)
     states.write_state(RECORD_KIND_ADMIN_STATE, b"#b", b"\1", WALL)
     assert [
         record.gateway_or_node_key[-1]
-        for record in find_outdated_enable_overrides(source, states, set(), WALL)
+        for record in find_outdated_admin_state_overrides(source, states, set(), WALL)
     ] == [b"#a"]
     assert [is_gateway_enabled(carrier, states) for carrier in source.carriers] == [False, False]
 
@@ -657,12 +661,12 @@ def test_rules_are_active_within_their_time_recurrence():
     source: Any = SimpleNamespace(
         route_snapshot=None, data_from_database={"times": [daily, f"!({daily})"]}
     )
-    timekeeper, results = TimeBasedRuleActivator(), []
-    timekeeper.update_active_flags(source, NOW)
+    timekeeper, results = RoutingScheduleEvaluator(), []
+    timekeeper.update_active_time_conditions(source, NOW)
     assert is_active == {0: False, 1: True}
     source.route_snapshot = route_table
     for hour in (11, 12, 13, 14):
-        timekeeper.update_active_flags(source, NOW - NOW % 86_400 + 3_600 * hour)
+        timekeeper.update_active_time_conditions(source, NOW - NOW % 86_400 + 3_600 * hour)
         results.append((is_active[0], is_active[1]))
     assert results == [(False, True), (True, False), (True, False), (False, True)]
 
@@ -694,7 +698,7 @@ class Storage:
     def beat(self) -> None:
         if self.queries:
             self.queries -= 1
-            self.table.publish_db_gateway_list_version(self.table.db_gateway_list_version + 1)
+            self.table.publish_gateway_list_version(self.table.db_gateway_list_version + 1)
             self.table.count_db_load_attempt()
             self.table.set_loading_from_db(False)
 

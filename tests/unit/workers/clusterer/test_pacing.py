@@ -20,11 +20,11 @@ from workers.clusterer.process import (
     MIN_TICK_INTERVAL_MS,
     SLEEP_MS_PER_MS_OF_CPU_TIME,
     ClustererProcess,
-    ReplicationLoopPacer,
+    ReplicationThrottle,
 )
 
 
-def poll_times(pacing: ReplicationLoopPacer, requested_at: list[int]) -> list[int]:
+def poll_times(pacing: ReplicationThrottle, requested_at: list[int]) -> list[int]:
     """Return the times at which polls run if they are requested at these times."""
     times: list[int] = []
     for time_ms in requested_at:
@@ -35,7 +35,7 @@ def poll_times(pacing: ReplicationLoopPacer, requested_at: list[int]) -> list[in
 
 
 def test_idle_period_allows_burst_then_one_poll_per_millisecond():
-    times = poll_times(ReplicationLoopPacer(), [1_000] * 10)
+    times = poll_times(ReplicationThrottle(), [1_000] * 10)
     saved = MAX_TICK_CREDIT_FROM_IDLE_TIME_MS // MIN_TICK_INTERVAL_MS + 1
     assert times[:saved] == [1_000] * saved
     assert times[saved:] == [1_000 + MIN_TICK_INTERVAL_MS * n for n in range(1, 11 - saved)]
@@ -43,7 +43,7 @@ def test_idle_period_allows_burst_then_one_poll_per_millisecond():
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=80).map(sorted))
 def test_polls_never_exceed_burst_plus_one_per_millisecond(requested_at):
-    times = poll_times(ReplicationLoopPacer(), requested_at)
+    times = poll_times(ReplicationThrottle(), requested_at)
     for begin, first in enumerate(times):
         for count, last in enumerate(times[begin:], 1):
             assert (
@@ -53,7 +53,7 @@ def test_polls_never_exceed_burst_plus_one_per_millisecond(requested_at):
 
 
 def test_early_polls_do_not_postpone_next_poll_further():
-    pacing = ReplicationLoopPacer()
+    pacing = ReplicationThrottle()
     for _ in range(1_000):
         pacing.on_tick(5_000)
     assert pacing.next_tick_at == 5_000 + MIN_TICK_INTERVAL_MS
@@ -89,7 +89,7 @@ def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, expect
 
 
 def test_clusterer_naps_after_busy_iteration():
-    pacing = ReplicationLoopPacer()
+    pacing = ReplicationThrottle()
     assert (
         pacing.sleep_ms_before_next_batch(
             MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES - 1,
@@ -125,7 +125,7 @@ def test_clusterer_naps_after_busy_iteration():
 
 
 def test_long_iteration_is_detected_for_yielding_cpu():
-    pacing = ReplicationLoopPacer()
+    pacing = ReplicationThrottle()
     results = []
     for used_ns in (
         CPU_TIME_BEFORE_YIELDING_NS - 1,
@@ -138,7 +138,7 @@ def test_long_iteration_is_detected_for_yielding_cpu():
 
 
 def test_nap_duration_is_limited():
-    pacing = ReplicationLoopPacer()
+    pacing = ReplicationThrottle()
     assert (
         pacing.sleep_ms_before_next_batch(MIN_RECORDS_TO_SLEEP_BETWEEN_BATCHES, 0, 90_000_000)
         == MAX_SLEEP_BETWEEN_BATCHES_MS

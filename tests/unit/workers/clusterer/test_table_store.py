@@ -259,11 +259,13 @@ def test_merge_is_retried_after_concurrent_commit(pair):
     class Overtaken(BindingsReplicationAdapter):
         times = 3
 
-        def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
+        def write_merged_record(
+            self, key: bytes, cas_token: int, payload: bytes | None, body: bytes
+        ) -> bool:
             if self.times:
                 self.times -= 1
                 pair.register(1, b"alice", B)
-            return super().commit(key, commit_stamp, payload, body)
+            return super().write_merged_record(key, cas_token, payload, body)
 
     adapter = Overtaken(node.table)
     store = ReplicatedTableStore(node.ring, [adapter])
@@ -358,10 +360,10 @@ def test_a_scan_gives_everything_once(pair):
 def test_writer_crash_forces_full_rescan(pair):
     node = pair.nodes[1]
     assert node.store.has_read_all_changes
-    node.ring.append_change_of_lock_stripe(LOCATION_TABLE_ID, 3)
+    node.ring.mark_lock_stripe_dirty(LOCATION_TABLE_ID, 3)
     assert not node.store.has_read_all_changes
     assert node.pending_change_count(10) == CHANGES_LOST_SENTINEL
     assert node.store.has_read_all_changes
-    node.ring.append_change_of_lock_stripe(99, 3)  # of a table that is not shared
+    node.ring.mark_lock_stripe_dirty(99, 3)  # of a table that is not shared
     node.ring.append_change(99, b"x")
     assert node.pending_change_count(10) == 0

@@ -16,7 +16,11 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.virtual_ip import VIP, FakeAddressWatcher
 from workers.clusterer import tag_watch as module
-from workers.clusterer.tag_watch import SharingTagManager, decide_tag_state, is_successor_node
+from workers.clusterer.tag_watch import (
+    SharingTagManager,
+    decide_sharing_tag_state,
+    should_inherit_sharing_tags,
+)
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.logs import Log
 from workers.settings.cluster import ClusterMembershipSettings
@@ -48,7 +52,7 @@ class Node:
 
     def start(self, clusters: dict[int, Cluster] | None = None) -> None:
         """Start the clusterer's tag watch on the existing cluster page."""
-        self.location = SimpleNamespace(statistics_total=0, capacity=1_000, count=0)
+        self.location = SimpleNamespace(total_item_count=0, capacity=1_000, count=0)
         tables = SimpleNamespace(
             cluster_state=self.page, location=self.location, dialogs=self.dialogs
         )
@@ -61,7 +65,7 @@ class Node:
 
     @property
     def is_active(self) -> bool:
-        return self.page.is_active_for_tag(b"vip")
+        return self.page.is_sharing_tag_active_here(b"vip")
 
 
 @pytest.fixture
@@ -101,13 +105,13 @@ ACTIVE_HERE = SharingTagState(activation_epoch=5 << 16 | LOCAL_NODE, active_node
     ],
 )
 def test_a_tag_follows_its_address(tag, is_local, was_local, decision):
-    assert decide_tag_state(tag, LOCAL_NODE, is_local, was_local) is decision
+    assert decide_sharing_tag_state(tag, LOCAL_NODE, is_local, was_local) is decision
 
 
 def test_tag_is_activated_and_released_with_its_address(trio, log, lines, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     node.start({2: ManualCluster(tags=()).clusters[LOCAL_NODE], 1: trio.clusters[LOCAL_NODE]})
-    assert node.watch.address_watch_fd == address_watcher.fd
+    assert node.watch.ip_address_monitor_fd == address_watcher.fd
     assert not node.tick()
     address_watcher.local_addresses.add(VIP)
     assert node.tick()
@@ -129,7 +133,7 @@ def test_address_on_two_nodes_is_logged_once(trio, log, lines, address_watcher):
     node.tick()
     assert lines == [], "the address is only on the other node"
     assert (
-        node.page.sharing_tag_state_version(b"vip")
+        node.page.version_of_sharing_tag(b"vip")
         == trio.clusters[OTHER].sharing_tags.get("vip").activation_epoch
     )
     address_watcher.local_addresses.add(VIP)
@@ -152,7 +156,7 @@ def test_no_decision_during_netlink_dump(trio, log, address_watcher):
     address_watcher.local_addresses.add(VIP)
     node.tick()
     address_watcher.local_addresses.clear()
-    address_watcher.has_all_addresses = False
+    address_watcher.is_initial_netlink_dump_complete = False
     assert not node.tick()
     assert node.is_active
 
@@ -199,7 +203,7 @@ def test_a_node_that_stops_hands_its_tags_over(
         for hop, _, data in trio.clusters[1].drain_outbox():
             trio.deliver(1, hop, data)
     trio.clusters[2].enabled = takes_part
-    assert is_successor_node(trio.clusters[2], 1, trio.now) == (says_so and takes_part)
+    assert should_inherit_sharing_tags(trio.clusters[2], 1, trio.now) == (says_so and takes_part)
     del trio.clusters[1]
     for _ in range(3):
         trio.run(1_000)
@@ -231,9 +235,9 @@ def test_all_tags_of_all_clusters_are_watched(log, address_watcher):
     address_watcher.local_addresses.add(VIP), node.tick()
     second.clusters[OTHER].activate_sharing_tag("vip", 0, WALL)
     second.run(1_000, 50), second.leave(OTHER)
-    assert not node.watch.has_no_pending_tag_failover
+    assert not node.watch.are_all_tags_stable
     node.tick()
-    assert [name for name in names if node.page.is_active_for_tag(name.encode())] == [
+    assert [name for name in names if node.page.is_sharing_tag_active_here(name.encode())] == [
         "kept",
         "near",
         "vip",
@@ -245,24 +249,24 @@ def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
     trio.run(1_000)
     successor, now = trio.clusters[3], trio.now
     successor.membership.mark_down(1)
-    assert not is_successor_node(successor, 1, now)
+    assert not should_inherit_sharing_tags(successor, 1, now)
     peer = successor.membership.peers[2]
     successor.membership.on_heartbeat(
         2, peer.last_heartbeat._replace(live_peers=()), now, trio.wall(3)
     )
-    assert is_successor_node(successor, 1, now)
+    assert should_inherit_sharing_tags(successor, 1, now)
 
 
 def test_restarted_clusterer_keeps_tag_epoch(trio, log, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     address_watcher.local_addresses.add(VIP)
     node.tick()
-    epoch = node.page.sharing_tag_state_version(b"vip")
+    epoch = node.page.version_of_sharing_tag(b"vip")
     trio.boot(LOCAL_NODE)
     node.start()
     assert not node.tick()
     assert node.is_active
-    assert node.page.sharing_tag_state_version(b"vip") == epoch
+    assert node.page.version_of_sharing_tag(b"vip") == epoch
     trio.run(3_000)
     assert not node.tick()
     assert node.is_active
@@ -280,9 +284,9 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, addre
     node.tick()
     assert node.is_active
     address_watcher.local_addresses.clear()
-    epoch = node.page.sharing_tag_state_version(b"vip")
+    epoch = node.page.version_of_sharing_tag(b"vip")
     node.tick(), node.tick()
-    assert (node.is_active, node.page.sharing_tag_state_version(b"vip")) == (False, epoch)
+    assert (node.is_active, node.page.version_of_sharing_tag(b"vip")) == (False, epoch)
     assert sum(f"virtual IP lost address={VIP} tag=vip" in line for line in lines) == 1
     node.clusters[1] = trio.clusters[LOCAL_NODE]
     node.tick()
@@ -306,7 +310,7 @@ def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, l
     node.start()
     for _ in range(2):  # before and after it has received frames from its peer
         node.tick()
-        assert (node.is_active, node.page.sharing_tag_state_version(b"vip")) == (
+        assert (node.is_active, node.page.version_of_sharing_tag(b"vip")) == (
             holder == LOCAL_NODE,
             epoch,
         )
@@ -333,7 +337,7 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     cluster.settings = replace(cluster.settings, tables=(), optional_tables=(1, 3))
     node.tick()
     wall = WALL + trio.now
-    assert node.page.clusterer_run_id() == cluster.outbox.node_start_epoch
+    assert node.page.clusterer_instance_id() == cluster.outbox.node_start_epoch
     assert node.page.is_synced(1) == cluster.anti_entropy.is_synced()
     cutoffs = cluster.replication.compute_expiry_cutoffs(wall)
     assert node.page.expiry_cutoffs() == (
@@ -377,7 +381,7 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
         expected[1].tombstone_cutoff_version,
     )
     assert node.page.replication_watermark() == new.fully_replicated_version()
-    node.location.statistics_total, node.location.count = (
+    node.location.total_item_count, node.location.count = (
         251 * layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR,
         251,
     )
@@ -392,7 +396,7 @@ def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
     trio.run(20_000, 50)
     node.tick()
     assert node.page.expiry_cutoffs()[2] < node.page.replication_watermark()
-    node.location.statistics_total, node.location.count = (
+    node.location.total_item_count, node.location.count = (
         251 * layout.COUNT_INCREMENT_PER_UNREGISTERED_AOR,
         251,
     )
@@ -403,7 +407,7 @@ def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
         == node.page.replication_watermark()
         == cluster.replication.fully_replicated_version()
     )
-    node.location.statistics_total, node.location.count = 0, 0
+    node.location.total_item_count, node.location.count = 0, 0
     trio.run(1_000, 50)
     node.tick()
     assert node.page.expiry_cutoffs()[2] < node.page.replication_watermark()
@@ -432,9 +436,9 @@ def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
 
 def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
-    assert not node.watch.has_no_pending_tag_failover, "the addresses have not been checked yet"
+    assert not node.watch.are_all_tags_stable, "the addresses have not been checked yet"
     node.tick()
-    assert node.watch.has_no_pending_tag_failover
+    assert node.watch.are_all_tags_stable
     address_watcher.local_addresses.add(VIP)
     node.tick()
     trio.run(200)
@@ -442,16 +446,16 @@ def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, address_w
     other.activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
     node.tick()
-    assert node.watch.has_no_pending_tag_failover
+    assert node.watch.are_all_tags_stable
     other.deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
-    assert not node.watch.has_no_pending_tag_failover, "the address is local, and no node is active"
+    assert not node.watch.are_all_tags_stable, "the address is local, and no node is active"
     other.activate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 1)
     trio.run(500)
-    assert node.watch.has_no_pending_tag_failover
+    assert node.watch.are_all_tags_stable
     del trio.clusters[OTHER]
     trio.run(3_000)
-    assert not node.watch.has_no_pending_tag_failover, "the active node is unreachable"
+    assert not node.watch.are_all_tags_stable, "the active node is unreachable"
 
 
 def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):
@@ -460,6 +464,6 @@ def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):
 
     monkeypatch.setattr(module, "NetlinkAddressWatcher", refused)
     node = Node(LOCAL_NODE, trio, log, str(VIP))
-    assert node.watch.address_watch_fd == -1
+    assert node.watch.ip_address_monitor_fd == -1
     assert not node.tick()
     assert 'cannot monitor local addresses reason="[Errno 97]' in lines[-1]

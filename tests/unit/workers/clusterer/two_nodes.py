@@ -15,7 +15,7 @@ from proxy.registrar.lookup import lookup
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import RegisterResult, Registrar
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.sip.address import Address
@@ -44,7 +44,7 @@ class Node:
 
     def begin(self) -> None:
         """Create a new change ring and clock, as a starting supervisor does."""
-        self.ring = TableChangeRing.create(None, self.units)
+        self.ring = ChangeLogRingBuffer.create(None, self.units)
         self.table.enable_change_log(self.ring, LOCATION_TABLE_ID)
         self.clock = HybridClock()
         self.store: ReplicatedTableStore
@@ -52,7 +52,7 @@ class Node:
 
     def restart(self, keep: bool) -> None:
         """Restart the whole server, keeping its table only if `keep` is true."""
-        self.table.close(clean=True)
+        self.table.close(is_clean_shutdown=True)
         if keep:
             self.table = LocationTable.open_and_recover(self.path)
         else:
@@ -63,8 +63,8 @@ class Node:
     def pending_change_count(self, limit: int) -> int:
         """Return the number of changes that the store has to replicate, or LOST."""
         encoder = self.cluster.replication.change_encoder
-        encoder.begin_collecting_changes(0)
-        return self.store.read_changes(limit, 0, encoder)
+        encoder.begin_change_batch(0)
+        return self.store.encode_unread_changes(limit, 0, encoder)
 
     def users(self) -> dict[bytes, list[bytes]]:
         """Return the contact URIs of each registered AoR."""

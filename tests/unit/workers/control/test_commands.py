@@ -42,7 +42,7 @@ from workers.settings.file import load_config
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.system.wakeups import ChangeReaderWaker
+from workers.system.wakeups import ChangeLogNotifier
 from workers.timekeeper.load import SystemLoadSampler
 
 ADD = {"table_name": "location", "aor": "alice@example.com", "contact": "sip:a@192.0.2.1:5070"}
@@ -62,7 +62,7 @@ def command_error(commands: CommandRegistry, name: str, params: Any) -> tuple[in
 
 def test_ul_add_makes_this_node_the_contact_origin(commands, context):
     commands.call("ul_add", LEFT)
-    payload, _ = context.tables.location.read_with_commit_stamp(b"alice@example.com")
+    payload, _ = context.tables.location.read_with_cas_token(b"alice@example.com")
     assert [binding.origin_node for binding in decode_bindings(payload)] == [7]
 
 
@@ -266,12 +266,12 @@ def test_every_statistic_has_a_description(commands):
 
 OPENSIPS_4_NAMES = """
 b2b_logic:bridge clusterer:list dialog:end_dlg dialplan:translate dispatcher:set_state domain:reload
-drouting:gw_status load_balancer:resize pike:list ratelimit:dump_pipe rtpengine:show tracer:start
-uac_registrant:list usrloc:show_contact core:help core:log_level core:ps core:uptime core:version
-core:which dialog:list_all_profiles dialog:profile_end_dlgs dialog:profile_get_size tracer:trace
-dialog:profile_get_values dialog:profile_list_dlgs permissions:address_dump permissions:subnet_dump
-permissions:address_reload db_virtual:get db_virtual:set statistics:get statistics:list
-statistics:reset status_report:get status_report:identifiers status_report:reports
+drouting:gw_status load_balancer:resize pike:list ratelimit:dump_pipe rtpengine:show
+tracer:start uac_registrant:list usrloc:show_contact core:help core:log_level core:ps core:uptime
+core:version core:which dialog:list_all_profiles dialog:profile_end_dlgs dialog:profile_get_size
+tracer:trace dialog:profile_get_values dialog:profile_list_dlgs permissions:address_dump
+permissions:subnet_dump permissions:address_reload db_virtual:get db_virtual:set statistics:get
+statistics:list statistics:reset status_report:get status_report:identifiers status_report:reports
 status_report:status
 """
 
@@ -362,7 +362,7 @@ def test_after_a_reload_commands_know_the_new_domains(context):
 
 def test_command_wakes_change_ring_readers(context):
     reader, changes = os.eventfd(0, os.EFD_NONBLOCK), context.tables.change_ring
-    context.waker_for_table_change_readers = ChangeReaderWaker(changes, [reader])
+    context.waker_for_table_change_readers = ChangeLogNotifier(changes, [reader])
     assert changes.request_reader_wakeup(0, changes.head_position)
     handle_line(
         JsonRpcServer(context), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT})
@@ -398,13 +398,13 @@ def rpc_request(name: str, number: int) -> bytes:
 
 def test_commands_that_scan_tables_run_in_a_fork(commands):
     """The quick commands are polled by scripts and load balancers and read at most one record."""
-    inline = {name for name in commands._commands if commands.can_run_without_fork(name)}
+    inline = {name for name in commands._commands if commands.can_run_without_subprocess(name)}
     assert {"version", "uptime", "get_statistics", "ul_show_contact"} <= inline
     for name in commands._commands.keys() & inline:
         assert not re.search("dump|find|history|reload|sync$|gateway|dlg_|profile|phone", name), (
             name
         )
-    assert not commands.can_run_without_fork("nope")
+    assert not commands.can_run_without_subprocess("nope")
 
 
 def test_slow_command_does_not_block_others(context, monkeypatch):
@@ -545,7 +545,7 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(context, monk
         monkeypatch.setattr(
             ChildProcessContext, "heartbeat", lambda _: os.eventfd_write(wakeups.pop(), 1)
         )
-        monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600.0)
+        monkeypatch.setattr(ChildProcessContext, "max_idle_between_heartbeats_s", 3_600.0)
         monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
         assert control.run(context) == 0
         assert [each.fileno() for each in listeners.values()] == [-1, -1]

@@ -27,8 +27,8 @@ from workers.control.client import ServerNotResponding, send_command
 from workers.control.commands.command import runs_in_control_process
 from workers.control.connections import (
     BufferedSocketStream,
-    LimitedConnectionServer,
     ReadLimitExceeded,
+    ServerWithConnectionLimit,
     accept_without_fd_leak,
 )
 from workers.control.process import MAX_JSON_RPC_LINE_BYTES, JsonRpcServer
@@ -52,7 +52,7 @@ class EchoServer:
         self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self.listener.bind(self.path)
         self.listener.listen()
-        self.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, self.echo, log)
+        self.connections = ServerWithConnectionLimit("door", MAX_CONNECTIONS, self.echo, log)
         self.clients: list[socket.socket] = []
 
     async def echo(self, stream: BufferedSocketStream) -> None:
@@ -106,7 +106,7 @@ async def send_line(client: socket.socket, line: bytes) -> bytes:
 def test_command_fork_closes_inherited_connections(echo_server, context):
     forks = ForkedProcessRunner(context)
     forks.servers_to_close_in_child += [
-        LimitedConnectionServer("nobody", MAX_CONNECTIONS, echo_server.echo, None),
+        ServerWithConnectionLimit("nobody", MAX_CONNECTIONS, echo_server.echo, None),
         echo_server.connections,
     ]
 
@@ -279,13 +279,13 @@ def test_finish_answers_pending_requests_and_stops_reading(echo_server):
                 await asyncio.sleep(0)
             await stream.send(line)
 
-    echo_server.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, slowly, None)
+    echo_server.connections = ServerWithConnectionLimit("door", MAX_CONNECTIONS, slowly, None)
     echo_server.open(scenario)
     assert responses == [b"last words\n", b"last words\n" * 2]
 
 
 def test_finish_times_out_on_client_that_does_not_read(echo_server):
-    echo_server.connections = LimitedConnectionServer(
+    echo_server.connections = ServerWithConnectionLimit(
         "door", MAX_CONNECTIONS, lambda stream: stream.send(bytes(1 << 22)), None
     )
     echo_server.client()
@@ -427,7 +427,7 @@ def test_client_waits_for_control_socket_and_complete_response(
     if response == b"":
         with socket.socket(socket.AF_UNIX) as left:  # stale socket of a killed server
             left.bind(str(tmp_path / CONTROL_SOCKET))
-    echo_server.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
+    echo_server.connections = ServerWithConnectionLimit("door", MAX_CONNECTIONS, reply, log)
     echo_server.open(scenario)
     echo_server.listener.close()
 
@@ -452,7 +452,7 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.001)
     monkeypatch.setattr("workers.control.health.is_server_frozen", checks.append)
     echo_server = EchoServer(tmp_path, log, CONTROL_SOCKET)
-    echo_server.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
+    echo_server.connections = ServerWithConnectionLimit("door", MAX_CONNECTIONS, reply, log)
     with echo_server.listener:
         echo_server.open(scenario)
 
@@ -470,7 +470,7 @@ def test_long_request_is_sent_completely_to_a_slow_server(tmp_path, log, monkeyp
         assert await asyncio.to_thread(send_command, tmp_path, "ps", ["x" * 900_000]) == [900_000]
 
     echo_server = EchoServer(tmp_path, log, CONTROL_SOCKET)
-    echo_server.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
+    echo_server.connections = ServerWithConnectionLimit("door", MAX_CONNECTIONS, reply, log)
     with echo_server.listener:
         echo_server.open(scenario)
 
@@ -592,13 +592,13 @@ def test_exiting_streams_process_invalidates_its_flows(context):
         )
         process.dispatcher_to_workers = WorkerDispatcher(context)
         context.supervisor_liveness_fd, context.stop_fd = os.eventfd(0), os.eventfd(1)
-        assert (process.serve(), server.flows.streams_process_state) == (
+        assert (process.serve(), server.flows.owner_process_state) == (
             0,
             STREAMS_PROCESS_STATE_STOPPED,
         )
         assert (
             process.dispatcher_to_workers.seen_worker_table_version
-            == context.tables.worker_table.commands_version
+            == context.tables.worker_table.latest_command_number
         ), "it has read the current worker table"
         for fd in (context.supervisor_liveness_fd, context.stop_fd):
             os.close(fd)

@@ -22,14 +22,14 @@ from tests.support.storage.opensips_dialogs import opensips_row
 from workers.control.commands import CommandRegistry, storage
 from workers.control.commands.command import CommandError
 from workers.settings.sections import Config
-from workers.storage.opensips_differences import find_opensips_differences
+from workers.storage.opensips_differences import list_incompatibilities_with_opensips
 from workers.storage.redis_store import find_unsafe_redis_settings
 from workers.storage.setup import (
     MIN_TEXT_COLUMN_WIDTH,
     _type_mismatch,
     check_database,
     create_tables,
-    parse_record_listing,
+    parse_db_rows_command_output,
     upgrade_tables,
 )
 
@@ -203,7 +203,7 @@ def test_each_setting_that_differs_from_opensips_is_reported(tmp_path, section, 
     config = Config.model_validate(
         MATCHING_SETTINGS | {section: MATCHING_SETTINGS[section] | changed}
     )
-    differences = find_opensips_differences(url, config)
+    differences = list_incompatibilities_with_opensips(url, config)
     assert len(differences) == (sentence is not None), differences
     assert sentence is None or differences[0].startswith(sentence)
 
@@ -251,7 +251,7 @@ def test_only_rows_that_would_behave_differently_are_counted(tmp_path, change, s
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         for statement in change.split("; "):
             plain.execute(statement, {"ours": KV_STORE_PREFIX})
-    differences = find_opensips_differences(
+    differences = list_incompatibilities_with_opensips(
         url, Config.model_validate(MATCHING_SETTINGS | settings)
     )
     assert [
@@ -265,7 +265,9 @@ def test_smallest_matching_dialog_hash_size_is_suggested(tmp_path):
     call = name.decode(), opensips_hash(name) & 8_191  # the hash is the same for a size of 32,768
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE dialog SET callid = ?, dlg_id = ? << 32", call)
-    (difference,) = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS))
+    (difference,) = list_incompatibilities_with_opensips(
+        url, Config.model_validate(MATCHING_SETTINGS)
+    )
     assert difference.endswith("[dialog] hash_size = 8192")
 
 
@@ -274,10 +276,12 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE location SET domain = NULL")
         plain.execute("DROP TABLE dialog")  # not every server tracks dialogs
-    (difference,) = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS))
+    (difference,) = list_incompatibilities_with_opensips(
+        url, Config.model_validate(MATCHING_SETTINGS)
+    )
     assert difference.startswith("3 contacts have no domain: set [storage] use_domain = false")
     without = MATCHING_SETTINGS | {"storage": MATCHING_SETTINGS["storage"] | {"use_domain": False}}
-    assert find_opensips_differences(url, Config.model_validate(without)) == []
+    assert list_incompatibilities_with_opensips(url, Config.model_validate(without)) == []
 
 
 # -- Checks of columns and of replicated rows ------------------------------------------------------
@@ -305,9 +309,9 @@ def test_column_with_unsuitable_type_is_reported(kind, expected_type, problem):
 )
 def test_malformed_row_listing_is_rejected(line):
     good = 'domain ["a b"] 0123456789abcdef'
-    assert parse_record_listing([good, ""]) == {("domain", '["a b"]'): "0123456789abcdef"}
+    assert parse_db_rows_command_output([good, ""]) == {("domain", '["a b"]'): "0123456789abcdef"}
     with pytest.raises(SipherdError, match="is not output of `sipherd db rows`"):
-        parse_record_listing([good, line])
+        parse_db_rows_command_output([good, line])
 
 
 def test_redis_eviction_policy_and_cluster_mode_are_reported():

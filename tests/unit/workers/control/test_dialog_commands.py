@@ -12,12 +12,12 @@ from proxy.dialog import layout
 from proxy.dialog.bridge import (
     CallPartyReference,
     TransferState,
-    mark_party_as_departed,
-    read_bridge,
+    mark_party_as_having_left,
+    read_bridge_state,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import dialog_counter_increment, dialog_key
+from proxy.dialog.record import dialog_key, packed_early_and_active_count
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.topology_hiding import FLAG_B2BUA
 from proxy.limits.counters import CREATED_DIALOGS
@@ -81,7 +81,7 @@ class DialogCommands:
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
         record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
         assert self.table.commit(
-            record.key, 0, encode_dialog_record(record), 2**31, dialog_counter_increment(state)
+            record.key, 0, encode_dialog_record(record), 2**31, packed_early_and_active_count(state)
         )
 
     def call(self, name: str, **params: object) -> object:
@@ -94,7 +94,7 @@ class DialogCommands:
 
     def record(self, name: bytes) -> DialogRecord:
         key = dialog_key(b"call-" + name, b"tag-" + name)
-        payload, _ = self.table.read_with_commit_stamp(key)
+        payload, _ = self.table.read_with_cas_token(key)
         assert payload is not None
         return decode_dialog_record(key, payload)
 
@@ -127,7 +127,7 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(control):
 
 
 def joined(record: DialogRecord, endpoint: CallPartyReference, peer: CallPartyReference) -> bool:
-    mark_party_as_departed(record, endpoint, peer)
+    mark_party_as_having_left(record, endpoint, peer)
     return True
 
 
@@ -138,7 +138,7 @@ def bridge(control: DialogCommands, *names: bytes, as_caller: bool = False) -> l
     calls = [tracker.get_dialog(control.record(name).key) for name in names]
     ends = [CallPartyReference(call.key, call.did, b"bob", as_caller) for call in calls]
     for call, endpoint, peer in zip(calls, ends, reversed(ends), strict=True):
-        assert call.edit_record(partial(joined, endpoint=endpoint, peer=peer))
+        assert call.modify_record(partial(joined, endpoint=endpoint, peer=peer))
     return calls
 
 
@@ -211,7 +211,7 @@ def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(control):
     call.version = HybridClock().next_version(int(time.time() + 30) * 1_000, 0)
     assert control.table.commit(
         call.key,
-        control.table.read_with_commit_stamp(call.key)[1],
+        control.table.read_with_cas_token(call.key)[1],
         encode_dialog_record(call),
         2**31,
         0,
@@ -228,7 +228,7 @@ def test_dlg_end_dlg_retries_after_concurrent_change(control, monkeypatch):
         monkeypatch.setattr(dialog_base, "mark_for_termination", want_end)
         assert control.table.commit(
             call.key,
-            control.table.read_with_commit_stamp(call.key)[1],
+            control.table.read_with_cas_token(call.key)[1],
             encode_dialog_record(call),
             2**31,
             0,
@@ -298,7 +298,7 @@ def test_bridged_party_renegotiates_if_configured(context, renegotiates):
     key = dialog_key(call["callid"].encode(), call["caller_tag"].encode())
     plan = TransferState.decode(
         (
-            record := decode_dialog_record(key, control.table.read_with_commit_stamp(key)[0])
+            record := decode_dialog_record(key, control.table.read_with_cas_token(key)[0])
         ).transfer_state
     )
     assert (
@@ -312,7 +312,7 @@ def test_bridged_party_renegotiates_if_configured(context, renegotiates):
     assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer_request
     assert b";branch=z9hG4bK" in plan.refer_request
     assert record.flags & layout.FLAG_HAS_BRIDGE_STATE
-    assert read_bridge(encode_dialog_record(record)) is not None
+    assert read_bridge_state(encode_dialog_record(record)) is not None
     follow_up = TransferState.decode(plan.follow_up_transfer)
     assert (plan.control_command, follow_up.control_command, follow_up.has_transferor_left) == (
         *[b"b2b_trigger_scenario"] * 2,
@@ -337,9 +337,7 @@ def test_profile_is_shown_as_replicated_if_peers_share_it(control, content, expe
 @pytest.mark.parametrize("display_name", ['Anna"', "Anna\\", "An\nna"])
 def test_display_name_that_breaks_quoting_is_rejected(display_name):
     assert (
-        parse_click_to_dial_party("client1", "1,sip:ben@example.com,Anna").from_header_for_caller(
-            b""
-        )
+        parse_click_to_dial_party("client1", "1,sip:ben@example.com,Anna").build_from_header(b"")
         == b'"Anna" <>'
     )
     with pytest.raises(CommandError, match="Bad format for client1"):
@@ -353,7 +351,7 @@ def test_dialog_state_changes_are_logged_at_debug_level(context, lines):
     for level in ("info", "debug"):
         DialogStateLogger(
             Log(LoggerSettings("x", 0, False), SharedLogLevels(level), lines.write)
-        ).sync_with_log_level(tracker)
+        ).enable_if_debug_level(tracker)
         assert (tracker.store.on_dialog_state_change is None) == (level == "info")
     dialog = tracker.get_dialog(dialog_key(b"call-anna", b"tag-anna"))
     assert dialog is not None
@@ -432,7 +430,7 @@ def test_b2bua_call_is_listed_as_b2b_session(control):
     call.topology_hiding = encode_pairs([(b"", FLAG_B2BUA)])
     assert control.table.commit(
         call.key,
-        control.table.read_with_commit_stamp(call.key)[1],
+        control.table.read_with_cas_token(call.key)[1],
         encode_dialog_record(call),
         2**31,
         0,

@@ -22,7 +22,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.record import dialog_counter_increment
+from proxy.dialog.record import packed_early_and_active_count
 from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
@@ -44,8 +44,8 @@ from workers.control.health import (
     FIRST_WORKER_PROCESS_TABLE_ROW,
     HealthCheckInputs,
     HealthStatus,
+    collect_health_check_inputs,
     evaluate_health,
-    get_health_sources,
 )
 from workers.control.http_endpoint import MAX_AUTH_DELAYS_PER_SOURCE
 from workers.control.metrics import MetricsEndpoint, NodePrometheusCollector, to_prometheus_name
@@ -61,7 +61,7 @@ from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW as ROW_OF_
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log
 from workers.runtime.reload_outcome import RELOAD_STATE_FILE, ReloadOutcome
-from workers.runtime.revision import SharedConfigReloadState
+from workers.runtime.revision import ConfigReloadCoordinator
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -85,7 +85,7 @@ def pages(context: ChildProcessContext) -> HealthCheckInputs:
         )
         tables.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW - 100)
     tables.process_table.record_heartbeat(0, NOW - 500)
-    return get_health_sources(tables)
+    return collect_health_check_inputs(tables)
 
 
 def status_and_reason(pages: HealthCheckInputs, later_ms: int = 0) -> tuple[int, str]:
@@ -102,7 +102,7 @@ def test_a_server_serves_once_a_worker_does(context, pages):
     pages.process_table.claim_row(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
     assert status_and_reason(pages) == (0, "serving")
     for index in (0, 1):
-        pages.worker_table.reset_phase(index)
+        pages.worker_table.reset_lifecycle_phase(index)
         pages.process_table.claim_row(
             FIRST_WORKER_PROCESS_TABLE_ROW + index, 60 + index, "udp worker", 1_001
         )
@@ -219,7 +219,7 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
 def test_health_reflects_cluster_synchronization(context, pages, status, peer, reason):
     cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
     page = context.tables.cluster_status = SharedByteString.create(None)
-    pages = get_health_sources(context.tables)
+    pages = collect_health_check_inputs(context.tables)
     assert status_and_reason(pages)[1].endswith("the other nodes have not been contacted yet")
     others = {"enabled": True, "synced": True, "peers": []}
     clusters = [{"status": status} for status in (others, cluster)]
@@ -468,12 +468,12 @@ def full_node(tmp_path: Path, log: Log) -> Iterator[ChildProcessContext]:
     }
     more = {
         "log_levels": SharedLogLevels(),
-        "config_reload_state": SharedConfigReloadState(),
+        "config_reload_state": ConfigReloadCoordinator(),
         "config": config,
         "tables": tables,
     }
     yield ChildProcessContext(ready=lambda: None, **names, **more)
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def samples(context: ChildProcessContext) -> dict[str, float]:
@@ -492,7 +492,7 @@ def test_every_statistic_has_a_metric_of_its_own(full_node):
     full_node.tables.process_table.counters(3).add(counters.REQUESTS_RECEIVED, 5)
     full_node.tables.process_table.counters(3).set(counters.TRANSACTIONS_IN_MEMORY, 2)
     values = samples(full_node)
-    for name, kind in NodeStatistics(full_node).select_statistic_types(["all"]).items():
+    for name, kind in NodeStatistics(full_node).metric_type_by_statistic(["all"]).items():
         name = re.sub(r":\d+-", ":N-", name)
         assert name in counters.SHM_COLUMN_BY_COUNTER_NAME or name in COMPUTED_STATISTICS, name
         suffix = "_total" if kind == "incremental" else ""
@@ -522,7 +522,7 @@ def test_metrics_include_peer_calls_and_omit_unknown_values(full_node, monkeypat
     table = full_node.tables.dialog_profiles
     for number, value in enumerate((b"a", b"a", b"b")):
         assert table.add_dialog_within_limit(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
-    assert table.store_count_from_peer(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
+    assert table.store_peer_dialog_count(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
     (
         full_node.config_reload_state.set_active_revision(3, 7),
         full_node.config_reload_state.set_active_revision(0, 6),
@@ -563,7 +563,7 @@ def test_gateways_have_metrics_without_dialog_tracking(context):
 def test_policy_counters_can_be_reset(context):
     context.config = with_setting(context.config, "metrics", "counters", ("a", "b", "c"))
     for name in "abc":
-        PolicyCounters(context.tables.policy_counters, "abc").count(name, 5)
+        PolicyCounters(context.tables.policy_counters, "abc").increment(name, 5)
     assert NodeStatistics(context).reset(["a", "policy:c"])
     assert [*NodeStatistics(context).select_values(["policy:"]).values()] == [0, 5, 0]
 
@@ -590,7 +590,7 @@ def test_derived_statistics_are_read_from_tables(full_node):
     for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
         call = DialogRecord(key=b"call%d\0a" % number, state=state)
         assert tables.dialogs.commit(
-            call.key, 0, encode_dialog_record(call), 2**31, dialog_counter_increment(state)
+            call.key, 0, encode_dialog_record(call), 2**31, packed_early_and_active_count(state)
         )
     nodes = [{"link_state": state} for state in ("Up", "Up", "Probe")]
     status_page = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}
@@ -621,7 +621,7 @@ def test_derived_statistics_are_read_from_tables(full_node):
     assert started_at - 1_000 <= values["core:timestamp"] < started_at, (
         "the time of the server's start"
     )
-    assert statistics.select_statistic_types(["dns_total_queries"]) == {
+    assert statistics.metric_type_by_statistic(["dns_total_queries"]) == {
         "dns:dns_total_queries": "incremental"
     }
 
@@ -657,7 +657,7 @@ def test_impairment_reaches_health_endpoints_and_metrics(
     context.tables.cluster_status = SharedByteString.create(None)
     cluster = {"at": wall_ms() + 10**9, "clusters": [], "hand_over_to": successor}
     context.tables.cluster_status.write(orjson.dumps(cluster))
-    result = health.current_health(get_health_sources(context.tables))
+    result = health.current_health(collect_health_check_inputs(context.tables))
     assert (result.status, result.reason.rpartition(": ")[2]) == (status, "broken")
     endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
     statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/live")]

@@ -33,7 +33,7 @@ from proxy.constants import TCP, TLS
 from proxy.dialog.bridge import ParkingState
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
 from proxy.dialog.opensips_fields import VARIABLE_NAME_FOR_OPENSIPS_DATA
-from proxy.dialog.record import dialog_counter_increment, dialog_key
+from proxy.dialog.record import dialog_key, packed_early_and_active_count
 from proxy.dialog.rejection_sources import REJECTED_BY_AUTHENTICATION
 from proxy.dialog.states import DialogState
 from proxy.features.auth import subscriber
@@ -69,7 +69,7 @@ from tests.support.workers.child_fixtures import is_readable
 from workers.cli.quick_commands import parse_params
 from workers.control.commands import CommandRegistry, script_tables
 from workers.control.commands.command import CommandError
-from workers.control.health import current_health, get_health_sources
+from workers.control.health import collect_health_check_inputs, current_health
 from workers.control.metrics import NodePrometheusCollector
 from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime import internal_messages
@@ -78,13 +78,13 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_subscription_store
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.sections import Config
 from workers.storage.database import Database
 from workers.storage.gateway_tables import GatewayTableLoader, configured_gateway_tables
 from workers.storage.setup import create_tables
 from workers.system.version import VERSION
-from workers.tables.streams import SharedStreamTransportResources
+from workers.tables.streams import StreamListenersAndQueues
 from workers.tables.users import (
     ADDRESS_CACHED_TABLE_ID,
     DIALPLAN_CACHED_TABLE_ID,
@@ -266,7 +266,7 @@ def make_calls(context: ChildProcessContext) -> None:
             record.transferred_by = b"bob@example.com"
             record.parking_state = ParkingState(b"bob", slot_by_user[name], 60, NOW + 30).encode()
         assert context.tables.dialogs.commit(
-            record.key, 0, encode_dialog_record(record), 2**31, dialog_counter_increment(state)
+            record.key, 0, encode_dialog_record(record), 2**31, packed_early_and_active_count(state)
         )
 
 
@@ -306,7 +306,9 @@ def make_gateways(context: ChildProcessContext) -> None:
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
         assert create_ban_manager(context).ban(host, 60)
     # Two nodes have started the same counter, each with its own expiry.
-    parts = tuple(script_record.PerNodeValue((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
+    parts = tuple(
+        script_record.NodeShareOfTableValue((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3)
+    )
     counted = script_record.encode_script_table_record(
         script_record.ScriptTableRecord(node_values=parts)
     )
@@ -323,11 +325,11 @@ def make_users(context: ChildProcessContext) -> None:
         b"Snom",
         NOW + 60,
     )
-    phone.extension_fields = {REGISTERED_SINCE_FIELD: b"%d" % (NOW - 7_200)}
+    phone.optional_fields = {REGISTERED_SINCE_FIELD: b"%d" % (NOW - 7_200)}
     lost, asleep = Binding(b"sip:carol@10.0.0.2"), Binding(b"sip:dave@192.0.2.4")
     lost.expires_at, asleep.expires_at = NOW, NOW + 60
     lost.is_unresponsive = asleep.is_unresponsive = True
-    asleep.extension_fields = {PUSH_TOKEN_FIELD: b"apns x y"}
+    asleep.optional_fields = {PUSH_TOKEN_FIELD: b"apns x y"}
     tombstone = make_binding_tombstone(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
     phones = (
         (b"carol", [lost, tombstone, phone]),
@@ -367,7 +369,7 @@ def make_users(context: ChildProcessContext) -> None:
             [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]],
         ),
     ):
-        page, index = tables.locate_shared_table_copy(number)
+        page, index = tables.locate_cached_database_table(number)
         page.publish_rows(index, rows)
     make_subscriptions(context)
 
@@ -383,7 +385,7 @@ def make_subscriptions(context: ChildProcessContext) -> None:
     ):
         watcher = Binding(b"sip:%b@192.0.2.4" % name, name, 1)
         watcher.instance, watcher.expires_at = subscription_id(name, b"t"), NOW + left
-        watcher.extension_fields = {
+        watcher.optional_fields = {
             WATCHER_URI_FIELD: b"sip:%b@example.com" % name,
             EVENT_FIELD: b"dialog",
         }
@@ -398,12 +400,12 @@ def make_connections(context: ChildProcessContext) -> None:
         phone = parse_address(b"192.0.2.%d" % (7 + index), 5060).sockaddr
         flow = flows[index].add_connection(0, 1, transport, index == 0, NOW - 9, phone)
     flows[0].add_connection(1, 1, TCP, False, NOW - 3, phone)
-    flows[1].mark_registered(flow)
+    flows[1].mark_flow_as_used_by_registration(flow)
     lost = Binding(b"sip:gina@192.0.2.8")
     lost.received, lost.expires_at = b"192.0.2.8:5060;transport=tls;flow=%x" % (flow + 1), NOW + 60
     commit_bindings(context.tables.location, b"gina@example.com", 0, [lost])
-    context.stream_tables = SharedStreamTransportResources(
-        (), (Mailbox.open(4_096), Mailbox.open(4_096)), FlowTables(flows)
+    context.stream_tables = StreamListenersAndQueues(
+        (), (IpcMailbox.open(4_096), IpcMailbox.open(4_096)), FlowTables(flows)
     )
 
 
@@ -510,7 +512,7 @@ class OtherProcesses:
             if self.flushes > 1
             else ()
         ):
-            page, index = self.access.locate_shared_table_copy(number)
+            page, index = self.access.locate_cached_database_table(number)
             page.publish_rows(index, page.read_rows(index)[1])
         if self.flushes > 1:
             self.tracer.run_iteration(0.0, NOW * 1_000)
@@ -538,7 +540,7 @@ def fill(context: ChildProcessContext) -> None:
     for make in (make_calls, make_gateways, make_users, make_connections, make_history):
         make(context)
     context.eventfds_of_change_readers = [-1] * MAX_RING_READERS
-    PolicyCounters(tables.policy_counters, context.config.metrics.counters).count("abroad", 4)
+    PolicyCounters(tables.policy_counters, context.config.metrics.counters).increment("abroad", 4)
     tables.cluster_status = SharedByteString.create(None, 1 << 16)
     context.clusterer_mailbox = Clusterer(tables.cluster_status)
 
@@ -613,7 +615,7 @@ def page(context: ChildProcessContext, commands: CommandRegistry, query: str) ->
     """Return the status page as text, with links in [brackets] and their target if it differs."""
     params = dict(parse_qsl(query, keep_blank_values=True))
     text = (
-        StatusPage(context, commands, current_health(get_health_sources(context.tables)))
+        StatusPage(context, commands, current_health(collect_health_check_inputs(context.tables)))
         .render(params)
         .decode()
     )
@@ -711,13 +713,13 @@ def test_command_results_match_transcript(
         others = OtherProcesses(context)
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: others.beat())
         if "are busy" in title:
-            monkeypatch.setattr(Mailbox, "put", lambda *_: False)
+            monkeypatch.setattr(IpcMailbox, "put", lambda *_: False)
             monkeypatch.setattr(internal_messages, "push_and_wake", lambda *_: False)
             context.clusterer_mailbox.put = lambda _: False
         monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
         if title in {"gateways", "calls in profiles"}:  # counts reported by a departed node
             for group in (b"caller\0x", b"gateway\0north"):
-                assert context.tables.dialog_profiles.store_count_from_peer(
+                assert context.tables.dialog_profiles.store_peer_dialog_count(
                     group, 2, 1, 50, NOW - 1, NOW - 9
                 )
         if "not synchronised" in title:

@@ -176,7 +176,7 @@ def test_links_are_escaped_and_made_only_for_searchable_names():
     assert (
         render_search_link('+1&"', "<") == '<a title="+1&amp;&quot;" href="/?q=%2B1%26%22">&lt;</a>'
     )
-    assert (HTML_FORMATTER.format_name(b""), render_colored_state("<", False)) == (
+    assert (HTML_FORMATTER.format_search_term(b""), render_colored_state("<", False)) == (
         "?",
         "<span class=bad>&lt;</span>",
     )

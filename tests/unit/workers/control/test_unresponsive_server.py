@@ -7,7 +7,7 @@ import subprocess
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from tests.support.workers.control_client import UNUSED_PID
 from workers.control import health
-from workers.control.health import FIRST_WORKER_PROCESS_TABLE_ROW, get_health_sources
+from workers.control.health import FIRST_WORKER_PROCESS_TABLE_ROW, collect_health_check_inputs
 
 NOW = 5_000_000  # monotonic milliseconds
 
@@ -24,7 +24,7 @@ def test_server_is_not_frozen_while_supervisor_is_alive(context, monkeypatch):
             )
         return health.is_server_frozen(context.config.node.runtime_dir)
 
-    pages = get_health_sources(context.tables)
+    pages = collect_health_check_inputs(context.tables)
     for index in (0, 1):
         pages.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
         pages.worker_table.report_phase(index, WorkerPhase.SERVING)

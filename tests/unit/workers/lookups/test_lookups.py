@@ -27,7 +27,7 @@ from proxy.features.lookups.http_lookup import (
 )
 from workers.lookups.process import PUSH_FAILURE_WARNING_INTERVAL_S, HttpLookupService
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.push import PushSettings
 from workers.settings.routing import HttpLookupSettings
 from workers.settings.webhook import WebhookSettings
@@ -90,7 +90,7 @@ def play(context: Any) -> Play:
                 "push": PushSettings(url=f"{url}0", at_once=3),
             }
             context.config = context.config.model_copy(update=settings)
-            requester = HttpLookupService(context, Mailbox.open(4_096))
+            requester = HttpLookupService(context, IpcMailbox.open(4_096))
             await ask(requester, url)
             await requester.client.close()
 
@@ -128,7 +128,7 @@ def test_webhook_sender_failure_ends_process(context, tmp_path):
     missing_directory = context.config.node.model_copy(update={"runtime_dir": tmp_path / "file"})
     settings = {"webhook": WebhookSettings(url="http://127.0.0.1:9/"), "node": missing_directory}
     context.config = context.config.model_copy(update=settings)
-    mailbox = Mailbox.open(4_096)
+    mailbox = IpcMailbox.open(4_096)
     context.stop_fd = context.supervisor_liveness_fd = mailbox.eventfd  # never signalled
     with pytest.raises(NotADirectoryError):
         asyncio.run(asyncio.wait_for(HttpLookupService(context, mailbox).serve(), 9))

@@ -30,7 +30,7 @@ from workers.lookups.push_services import (
     PushAuthToken,
     PushServiceClient,
 )
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.push import PushSettings
 
 CALLER = {"caller": "sip:alice@example.com", "name": "Alice"}
@@ -154,7 +154,7 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(context, 
     async def ask(services, fake):
         assert await services.send({**APPLE, "event": "cancel"}) == 200
         requester, text = (
-            HttpLookupService(context, Mailbox.open(4_096)),
+            HttpLookupService(context, IpcMailbox.open(4_096)),
             json.dumps({**APPLE, "event": "message"}),
         )
         requester.push_client = services
@@ -284,7 +284,7 @@ def test_one_key_enables_only_its_service(context, tmp_path, setting, name, prov
         os.eventfd(is_signalled),
         os.eventfd(not is_signalled),
     )
-    requester = HttpLookupService(context, Mailbox.open(4_096))
+    requester = HttpLookupService(context, IpcMailbox.open(4_096))
     assert asyncio.run(requester.serve()) == 0
     assert requester.push_client is not None
     assert [

@@ -11,7 +11,7 @@ import pytest
 from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookupRequest
 from workers.lookups.process import HttpLookupService
 from workers.lookups.push_services import PushServiceClient
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.push import PushSettings
 
 PUSH = json.dumps({"event": "call", "provider": "apns", "param": "T.a.voip", "prid": "1"}).encode()
@@ -48,7 +48,7 @@ def push(context, tmp_path) -> Callable[[PushServer, int], list[int]]:
         server = await asyncio.start_server(pusher.serve, "127.0.0.1", 0)
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/push"
         context.config = context.config.model_copy(update={"push": PushSettings(url=url)})
-        requester = HttpLookupService(context, Mailbox.open(4_096))
+        requester = HttpLookupService(context, IpcMailbox.open(4_096))
         # serves other providers only
         requester.push_client = PushServiceClient(PushSettings(google_account=account))
         request = HttpLookupRequest(

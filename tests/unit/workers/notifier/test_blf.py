@@ -10,9 +10,9 @@ import pytest
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.shm.changes import MAX_RING_READERS, TableChangeRing
+from proxy.shm.changes import MAX_RING_READERS, ChangeLogRingBuffer
+from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.shared_cluster_state import SharedClusterState
-from proxy.shm.shared_row_lists import SharedRowLists
 from proxy.shm.table_ids import (
     CHANGE_LOG_READER_ID_FOR_NOTIFIER,
     DIALOGS_TABLE_ID,
@@ -76,7 +76,7 @@ class Harness:
             WATCHED_URI_FIELD: b"sip:" + user,
             LOCAL_TAG_FIELD: b"u",
         }
-        watcher.extension_fields = {**fields, WATCHER_AOR_FIELD: watcher_name + b"@x"}
+        watcher.optional_fields = {**fields, WATCHER_AOR_FIELD: watcher_name + b"@x"}
         assert self.subscriptions.save_subscription(user, watcher, self.wall_ms)
 
     def ring(self, user: bytes = BOB, number: int = 1) -> None:
@@ -118,7 +118,7 @@ def test_notifier_is_idle_until_there_is_a_subscription(harness):
     )
     (
         harness.context.tables.change_ring.append_change(LOCATION_TABLE_ID, b"somebody"),
-        harness.context.waker_for_table_change_readers.wake(),
+        harness.context.waker_for_table_change_readers.wake_readers(),
     )
     assert os.eventfd_read(eventfd) == 1, "a change wakes the notifier"
     os.close(eventfd), harness.run_notifier(0.1)
@@ -198,10 +198,10 @@ def test_removed_dialog_clears_blf_state(harness, cause):
     harness.run_notifier(70)
     tables, key = harness.context.tables, harness.call.key
     if cause != "normal change":
-        tables.dialogs.enable_change_log(TableChangeRing.create(None, 4_096), DIALOGS_TABLE_ID)
-    assert tables.dialogs.commit(key, tables.dialogs.read_with_commit_stamp(key)[1], None, 0, 0)
+        tables.dialogs.enable_change_log(ChangeLogRingBuffer.create(None, 4_096), DIALOGS_TABLE_ID)
+    assert tables.dialogs.commit(key, tables.dialogs.read_with_cas_token(key)[1], None, 0, 0)
     if cause == "writer crash":
-        tables.change_ring.append_change_of_lock_stripe(DIALOGS_TABLE_ID, 0)
+        tables.change_ring.mark_lock_stripe_dirty(DIALOGS_TABLE_ID, 0)
     elif cause == "ring overrun":
         for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
             tables.change_ring.append_change(LOCATION_TABLE_ID, b"somebody")
@@ -227,7 +227,7 @@ def test_notifier_sends_heartbeats_while_scanning_dialogs(harness, pauses, monke
     for table, reads in ((SCRIPT_TABLES_TABLE_ID, 0), (DIALOGS_TABLE_ID, 1)):
         pauses.clear()
         for _ in range(2):
-            harness.context.tables.change_ring.append_change_of_lock_stripe(table, 0)
+            harness.context.tables.change_ring.mark_lock_stripe_dirty(table, 0)
         harness.run_notifier(0.1)
         assert bool(pauses) == reads
         pauses.clear(), harness.run_notifier(0.1)
@@ -270,7 +270,7 @@ def test_domain_added_by_reload_is_recognized(harness):
 
 
 def test_address_in_domain_table_maps_to_first_domain(context):
-    context.tables.domain_and_address_rows = lists = SharedRowLists.create(
+    context.tables.domain_and_address_rows = lists = SharedDatabaseTableCache.create(
         None, TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE, 9_000
     )
     harness = Harness(context)

@@ -40,7 +40,7 @@ from workers.tables.users import (
 from workers.timekeeper.process import TableSweeper
 from workers.udp.authentication import (
     QUERY_KIND_BY_CACHED_TABLE_ID,
-    DatabaseTableCacheLoader,
+    AuthDataLoader,
     create_nonce_issuer,
     send_credentials_to_other_workers,
 )
@@ -130,7 +130,7 @@ def test_next_query_discards_timed_out_queries(context, tmp_path_factory):
 
 
 def test_lists_complete_with_first_version_storage_status(context, tables):
-    lists = DatabaseTableCacheLoader(context, tables, worker=None, query_sender=None)  # type: ignore[arg-type]
+    lists = AuthDataLoader(context, tables, worker=None, query_sender=None)  # type: ignore[arg-type]
     lists.applied_version_by_table = dict.fromkeys(lists.applied_version_by_table, 1)
     assert not lists.is_initial_load_done, "no storage status has been published yet"
     status = {"databases": [{"state": "up"}], "loaded": True}
@@ -152,7 +152,7 @@ def test_lists_complete_with_first_version_storage_status(context, tables):
 def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
     context, tables, states, loaded, is_complete
 ):
-    lists = DatabaseTableCacheLoader(context, tables, worker=None, query_sender=None)  # type: ignore[arg-type]
+    lists = AuthDataLoader(context, tables, worker=None, query_sender=None)  # type: ignore[arg-type]
     lists.applied_version_by_table, lists.are_digest_algorithms_known = (
         dict.fromkeys(lists.applied_version_by_table, 1),
         True,
@@ -165,7 +165,7 @@ def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
 
 def test_a_list_is_read_once(context, tables):
     worker: Any = SimpleNamespace(now=5.0, addresses=None)
-    lists = DatabaseTableCacheLoader(context, tables, worker, lambda kind, fields, pending: None)
+    lists = AuthDataLoader(context, tables, worker, lambda kind, fields, pending: None)
     lists.query_table(ADDRESS_CACHED_TABLE_ID)
     # retry time, in case no result arrives
     assert 5.0 < lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID] < 60
@@ -180,12 +180,12 @@ def test_a_list_is_read_once(context, tables):
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
 def test_missing_table_keeps_previous_list(context, tables, known, generation):
     worker = SimpleNamespace(now=5.0, features={})
-    lists = DatabaseTableCacheLoader(context, tables, worker, None)  # type: ignore[arg-type]
-    page, index = tables.locate_shared_table_copy(ADDRESS_CACHED_TABLE_ID)
+    lists = AuthDataLoader(context, tables, worker, None)  # type: ignore[arg-type]
+    page, index = tables.locate_cached_database_table(ADDRESS_CACHED_TABLE_ID)
     for _ in range(known):
         page.publish_rows(index, [])
     lists.on_table_loaded(ADDRESS_CACHED_TABLE_ID, SimpleNamespace(status=QueryStatus.FAILED))
-    assert (page.generation(index), lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID]) == (
+    assert (page.table_version(index), lists.next_query_at_by_table[ADDRESS_CACHED_TABLE_ID]) == (
         generation,
         305,
     )
@@ -203,7 +203,7 @@ class ListLoadingWorker:
             QueryKind.DOMAINS: QueryStatus.ANSWERED,
             QueryKind.READ_ADDRESS_TABLE: QueryStatus.UNAVAILABLE,
         }
-        self.lists = DatabaseTableCacheLoader(
+        self.lists = AuthDataLoader(
             context, context.tables.access_control_tables, self.world.worker, self.query
         )
 
@@ -259,7 +259,7 @@ def test_one_worker_loads_lists_and_all_apply_them(context, tables, tmp_path_fac
 
 def test_a_list_that_changes_while_it_is_read_is_read_again(context, tables, tmp_path_factory):
     worker, served = ListLoadingWorker(context, tmp_path_factory.mktemp("own"), first=False), []
-    page, index = tables.locate_shared_table_copy(DOMAIN_CACHED_TABLE_ID)
+    page, index = tables.locate_cached_database_table(DOMAIN_CACHED_TABLE_ID)
     page.publish_rows(index, [[b"new.example", None, b"0"]])
     checksum_at = page._buffer_offset(page._list_offset(index), 1) + 8
     for checksum in (0, page.arena.u64(checksum_at)):
@@ -283,7 +283,7 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, b"trunk"]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     rule = [b"3", None, b"0", b"110", None, None, b"112", None, None, None]
-    page, index = tables.locate_shared_table_copy(DIALPLAN_CACHED_TABLE_ID)
+    page, index = tables.locate_cached_database_table(DIALPLAN_CACHED_TABLE_ID)
     page.publish_rows(index, [rule, [b"x", *rule[1:]]])
     for rows in ([good, bad], [good, bad], [good]):
         tables.domain_and_address_rows.publish_rows(ADDRESS_CACHED_TABLE_ID, rows)
@@ -301,7 +301,7 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
             )
             assert worker.lists.applied_version_by_table[
                 ADDRESS_CACHED_TABLE_ID
-            ] == tables.domain_and_address_rows.generation(ADDRESS_CACHED_TABLE_ID)
+            ] == tables.domain_and_address_rows.table_version(ADDRESS_CACHED_TABLE_ID)
     assert sum("ignored" in line for line in lines) == 4, (
         "one line per invalid row, and one with their number"
     )
@@ -348,7 +348,7 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
 
 @pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_CACHED_TABLE_ID))
 def test_worker_waits_for_each_list_that_storage_supports(context, tables, lacking):
-    lists, results = DatabaseTableCacheLoader(context, tables, worker=None, query_sender=None), []  # type: ignore[arg-type]
+    lists, results = AuthDataLoader(context, tables, worker=None, query_sender=None), []  # type: ignore[arg-type]
     lists.applied_version_by_table, lists.are_digest_algorithms_known = (
         dict.fromkeys(lists.applied_version_by_table, 1) | {lacking: 0},
         True,
@@ -377,7 +377,7 @@ def test_hashes_are_not_queried_when_policy_supplies_passwords(context, tables):
     for asks_policy in (True, False):
         auth = SimpleNamespace(uses_policy_passwords=asks_policy)
         worker: Any = SimpleNamespace(now=5.0, features=features_with(auth))
-        lists = DatabaseTableCacheLoader(
+        lists = AuthDataLoader(
             context, tables, worker, lambda kind, fields, pending: query_kinds.append(kind)
         )
         lists.query_digest_algorithms()
@@ -393,7 +393,7 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     def finish_query(_kind: int, _fields: object, pending: AsyncOperation) -> None:
         pending.finish(SimpleNamespace(status=QueryStatus.ANSWERED, rows=[rows.pop(0)]))
 
-    lists = DatabaseTableCacheLoader(
+    lists = AuthDataLoader(
         context, tables, SimpleNamespace(now=5.0, features=features_with(auth)), finish_query
     )  # type: ignore[arg-type]
     lists.query_digest_algorithms(), lists.query_digest_algorithms()
@@ -437,21 +437,21 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     tables.domain_and_address_rows.publish_rows(
         DOMAIN_CACHED_TABLE_ID, [[b"example.org", None, b"0"]]
     )
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
     again = open_shared_tables(config, log)
     assert (again.nonces.occupied_slot_count, again.query_cache.count) == (1, 1)
     assert again.domain_and_address_rows.read_rows(DOMAIN_CACHED_TABLE_ID) == (
         1,
         [[b"example.org", None, b"0"]],
     )
-    again.close(clean=True)
+    again.close(is_clean_shutdown=True)
     larger = open_shared_tables(
         configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log
     )
     assert larger.nonces.capacity >= 5_000
     assert larger.query_cache.capacity == 1_000
     assert larger.domain_and_address_rows.max_list_bytes == 8_192
-    larger.close(clean=True)
+    larger.close(is_clean_shutdown=True)
 
 
 def test_corrupt_table_file_is_renamed(tmp_path, log, lines):
@@ -460,7 +460,7 @@ def test_corrupt_table_file_is_renamed(tmp_path, log, lines):
     tables = open_shared_tables(configured(tmp_path), log)
     assert len(list(tmp_path.glob("*.bad-1"))) == 3
     assert sum("table file refused" in line and "error" in line.lower() for line in lines) == 3
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_timekeeper_removes_expired_cache_entries(context, tables, pauses, monkeypatch):
@@ -502,6 +502,6 @@ def test_timekeeper_removes_expired_cache_entries(context, tables, pauses, monke
         "workers.timekeeper.process.SLOTS_CHECKED_FOR_LEAKS_PER_TICK", 10**9
     )  # scan every slot
     sweeper.expire_lookup_cache(now + 1000)
-    assert tables.query_cache.recovered_slot_count == 1, (
+    assert tables.query_cache.reclaimed_leaked_slot_count == 1, (
         "a slot leaked by a crashed writer is recovered too"
     )

@@ -18,7 +18,7 @@ import pytest
 from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import CALL_AND_REGISTRATION_EVENTS_LOST
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from workers.runtime.child import (
     ChildProcessContext,
     ChildProcessSpec,
@@ -29,14 +29,14 @@ from workers.runtime.child import (
 )
 from workers.runtime.revision import (
     SUPERVISOR_PROCESS_TABLE_ROW,
+    ConfigReloadCoordinator,
     ConfigRevision,
-    SharedConfigReloadState,
 )
 from workers.supervisor.process import Supervisor
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.restarts import (
-    NoRestartDecision,
-    RestartChildDecision,
+    DecisionNotToRestart,
+    DecisionToRestartChild,
     decide_restart,
     record_child_failure,
 )
@@ -73,9 +73,9 @@ def decisions(exit: ProcessExit, where: ChildProcessSlot, times: list[float]) ->
     for now in times:
         decision = decide_restart(exit, where, False, now)
         record_child_failure(exit, where, now)
-        assert not isinstance(decision, NoRestartDecision)
+        assert not isinstance(decision, DecisionNotToRestart)
         results.append(
-            decision.delay_s if isinstance(decision, RestartChildDecision) else decision.reason
+            decision.delay_s if isinstance(decision, DecisionToRestartChild) else decision.reason
         )
     return results
 
@@ -115,7 +115,7 @@ def decisions(exit: ProcessExit, where: ChildProcessSlot, times: list[float]) ->
 )
 def test_repeated_exits_increase_restart_delay(exit, where, every_s, done):
     assert decisions(exit, where, [n * every_s for n in range(len(done))]) == done
-    assert decide_restart(exit, where, True, 0.0) == NoRestartDecision()
+    assert decide_restart(exit, where, True, 0.0) == DecisionNotToRestart()
 
 
 @pytest.mark.parametrize(("pause", "wait"), [(39, 12.8), (41, 0.2)])
@@ -269,7 +269,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
     context.reload_prepare_callback = prepare
     (
         reload_state.store_revision(ConfigRevision(context.config, b"new")),
-        reload_state.propose_new_config(),
+        reload_state.ask_processes_to_prepare(),
     )
     for step in (
         int,
@@ -303,7 +303,7 @@ def test_committed_revision_is_applied_even_after_next_offer(context: ChildProce
     for script, is_committed in ((b"second", True), (b"third", False), (b"fourth", False)):
         (
             reload_state.store_revision(ConfigRevision(context.config, script)),
-            reload_state.propose_new_config(),
+            reload_state.ask_processes_to_prepare(),
         )
         context.heartbeat()
         reload_state.commit_or_abort_reload(is_committed)
@@ -321,7 +321,7 @@ def test_rejected_revision_leaves_no_state(context: ChildProcessContext):
     reload_state = context.config_reload_state
     (
         reload_state.store_revision(ConfigRevision(context.config, b"refused")),
-        reload_state.propose_new_config(),
+        reload_state.ask_processes_to_prepare(),
     )
     context.heartbeat()
     reload_state.commit_or_abort_reload(should_commit=False)
@@ -329,12 +329,12 @@ def test_rejected_revision_leaves_no_state(context: ChildProcessContext):
     assert reload_state.get_active_revision(5) == 1
     (
         reload_state.store_revision(ConfigRevision(context.config, b"good")),
-        reload_state.propose_new_config(),
+        reload_state.ask_processes_to_prepare(),
         reload_state.commit_or_abort_reload(should_commit=True),
     )
     context.heartbeat_and_yield_cpu()
     assert context.policy_bytecode == b"good"
-    successor = SharedConfigReloadState(fd=reload_state.fd)  # as seen by the upgraded program
+    successor = ConfigReloadCoordinator(fd=reload_state.fd)  # as seen by the upgraded program
     assert (
         successor.proposed_revision_number,
         successor.last_committed_or_aborted_revision,
@@ -367,7 +367,7 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
 
 def test_lost_events_are_counted(context):
     context.tables = dataclasses.replace(
-        context.tables, history_event_inbox=Inbox.create(None, 4_096)
+        context.tables, history_event_inbox=InterProcessQueue.create(None, 4_096)
     )
     third = ChildProcessContext(
         int,
@@ -410,7 +410,7 @@ def test_heartbeat_records_current_time(context: ChildProcessContext) -> None:
 
 
 def test_revisions_are_counted_from_initial_number():
-    reload_state = SharedConfigReloadState(5)
+    reload_state = ConfigReloadCoordinator(5)
     assert (
         reload_state.proposed_revision_number,
         reload_state.last_committed_or_aborted_revision,
@@ -426,7 +426,7 @@ def test_helper_fork_does_not_report_ready_for_parent(context: ChildProcessConte
 
 
 def test_idle_wait_is_shorter_than_hang_timeout(context: ChildProcessContext) -> None:
-    assert context.max_sleep_s == 2.0
+    assert context.max_idle_between_heartbeats_s == 2.0
     workers = context.config.workers.model_copy(update={"hang_seconds": 0.5})
     context.config = context.config.model_copy(update={"workers": workers})
-    assert context.max_sleep_s == 0.125
+    assert context.max_idle_between_heartbeats_s == 0.125

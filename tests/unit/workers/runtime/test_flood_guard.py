@@ -13,14 +13,14 @@ import pytest
 from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP
 from proxy.limits.source_keys import TrustedNetworks, format_source_key, parse_source_key
-from proxy.script_tables.table import ScriptTable, ScriptTableContext
+from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.sip.address import Address
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.table_adapters import create_script_table_adapter
@@ -130,7 +130,7 @@ def test_each_ban_is_logged_once(flood, lines):
 
 
 def test_ban_raises_event_for_history_and_webhooks(flood, log):
-    events = Inbox.create(None, 4_096)
+    events = InterProcessQueue.create(None, 4_096)
     log.set_event_history_queue(events, list)
     started_ms = wall_ms()
     flood.count_passed("192.0.2.1", 10)
@@ -147,9 +147,9 @@ def test_ban_raises_event_for_history_and_webhooks(flood, log):
 
 @pytest.fixture
 def shared(flood, tmp_path) -> ScriptTable:
-    writer = ScriptTableContext(1, HybridClock(), wall_ms, flood.counters)
+    writer = KeyValueTableContext(1, HybridClock(), wall_ms, flood.counters)
     return ScriptTable(
-        BANS_TABLE_NAME, ScriptRecordStore.create(str(tmp_path / "bans"), 64), 60, writer
+        BANS_TABLE_NAME, SharedKeyValueStore.create(str(tmp_path / "bans"), 64), 60, writer
     )
 
 
@@ -178,14 +178,14 @@ def test_ban_survives_restart_unless_source_is_now_trusted(context, config, log,
     hosts = {f"10.0.{number // 250}.{number % 250}" for number in range(1_100)}
     for host in (*hosts, "198.51.100.1"):
         assert bans.ban(host, 300)
-    context.tables.close(clean=True)
+    context.tables.close(is_clean_shutdown=True)
     flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": ["198.51.100.0/24"]})
     context.tables = open_shared_tables(context.config.model_copy(update={"flood": flood}), log)
     banned = dict(context.tables.flood_sources.list_bans(monotonic_ms()))
     assert len(banned) > 1_050, "except a few that find no free slot in their set"
     assert {*map(format_source_key, banned)} <= hosts
     assert all(200_000 < left_ms <= 300_000 for left_ms in banned.values())
-    context.tables.close(clean=True)
+    context.tables.close(is_clean_shutdown=True)
 
 
 def test_ban_applies_on_peers_unless_they_trust_source(context, config, log, tmp_path):
@@ -202,16 +202,16 @@ def test_ban_applies_on_peers_unless_they_trust_source(context, config, log, tmp
     for host in ("192.0.2.1", "198.51.100.1"):
         assert create_ban_manager(nodes[0]).ban(host, 300)
     for key, payload in [row for rows in iter_batches(one.scan, 100) for row in rows]:
-        assert other.commit(key, 0, None, one.body_to_replicate(key, payload))
-        assert not other.commit(b"\000203.0.113.1", 77, None, payload), (
+        assert other.write_merged_record(key, 0, None, one.encode_record_for_peers(key, payload))
+        assert not other.write_merged_record(b"\000203.0.113.1", 77, None, payload), (
             "a worker changed the record first"
         )
     ((source, left_ms),) = nodes[1].tables.flood_sources.list_bans(monotonic_ms())
     assert format_source_key(source) == "192.0.2.1"
     assert 200_000 < left_ms <= 300_000
-    assert other.body_to_replicate(b"key", b"noise") is None
+    assert other.encode_record_for_peers(b"key", b"noise") is None
     for each in nodes:
-        each.tables.close(clean=True)
+        each.tables.close(is_clean_shutdown=True)
 
 
 @pytest.mark.parametrize(
@@ -273,7 +273,7 @@ def test_repeated_ban_restarts_duration(flood, bans, lines):
 
 
 def test_some_emergency_calls_get_through_a_ban(flood):
-    assert not flood.guard.may_check_for_emergency_call()
+    assert not flood.guard.consume_emergency_call_check_budget()
     columns = (
         counter_ids.DATAGRAMS_FROM_BANNED_SOURCES,
         counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE,
@@ -281,7 +281,9 @@ def test_some_emergency_calls_get_through_a_ban(flood):
     urgent = re.compile(b"112").search
     guard = FloodGuard(flood.sources, flood.counters, *columns, flood.bans.on_rate_exceeded, urgent)
     for _ in range(2):
-        assert [guard.may_check_for_emergency_call() for _ in range(6)] == [True] * 4 + [False] * 2
+        assert [guard.consume_emergency_call_check_budget() for _ in range(6)] == [True] * 4 + [
+            False
+        ] * 2
         assert sum(guard.is_allowed_emergency_call(b"INVITE sip:112@a") for _ in range(60)) == 50
         guard.now_ms += 999
         assert not guard.is_allowed_emergency_call(b"INVITE sip:112@a")
@@ -342,11 +344,13 @@ def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
     bans = create_ban_manager(context)
     assert bans is not None
     bans.count_wrong_password("192.0.2.9")  # a wrong password counts for a minute
-    writer = ScriptTableContext(1, HybridClock(), wall_ms, context.tables.process_table.counters(0))
+    writer = KeyValueTableContext(
+        1, HybridClock(), wall_ms, context.tables.process_table.counters(0)
+    )
     counted = ScriptTable(BANS_TABLE_NAME, context.tables.script_tables[BANS_TABLE_NAME], 0, writer)
     _, ends_ms = counted.get_with_expiry("wrong 192.0.2.9")
     assert 0 < ends_ms - wall_ms() <= 60_000
-    context.tables.close(clean=True)
+    context.tables.close(is_clean_shutdown=True)
 
 
 # -- OpenSIPS-compatible commands for pipes and bans ----------------------------------------------

@@ -161,7 +161,7 @@ def test_each_undelivered_line_is_counted():
     assert sink.dropped_line_count == 20_000
     full = LogSink(Path("/dev/full"), bytes(MAX_UNWRITTEN_LOG_BYTES - 4))
     assert [full.write(data) for data in (b"a\nb\nc\n", b"a\nb\n")] == [False, True]
-    assert (full.dropped_line_count, len(full.backlog)) == (3, MAX_UNWRITTEN_LOG_BYTES)
+    assert (full.dropped_line_count, len(full.buffered_lines)) == (3, MAX_UNWRITTEN_LOG_BYTES)
 
 
 def test_old_file_is_kept_if_reopen_fails(tmp_path):

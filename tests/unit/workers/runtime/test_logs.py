@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from tests.support.workers.cdr_files import read_last_cdr_dialog_ids
 from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.log_capture import log
@@ -245,7 +245,7 @@ def test_a_file_is_appended_to(tmp_path):
 
 
 def test_events_lost_to_full_queue_are_counted():
-    ring, lost = Inbox.create(None, 4_096), []
+    ring, lost = InterProcessQueue.create(None, 4_096), []
     logger = log([])
     logger.set_event_history_queue(ring, lambda: lost.append(1))
     for number in range(100):

@@ -37,7 +37,7 @@ def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker = World(tmp_path / "w").worker
     follower = MediaRelayListUpdater(context, worker, MediaRelaySockets(lambda *_: None))
-    follower.set_relays_and_hold_music(build_media_relay_sets(context.config.media, {}), "")
+    follower.configure_media_relays(build_media_relay_sets(context.config.media, {}), "")
     media = worker.features.get(MediaAnchor)
     assert isinstance(media, MediaAnchor)
     commands = CommandRegistry(context)
@@ -58,7 +58,7 @@ def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
     assert chosen() == {"192.0.2.8:2223"}
     assert chosen(3) == set()
     media.relays_with_playback_error.add("lan")
-    follower.set_relays_and_hold_music(build_media_relay_sets(context.config.media, {}), "song.wav")
+    follower.configure_media_relays(build_media_relay_sets(context.config.media, {}), "song.wav")
     assert (media.music_on_hold_path, media.relays_with_playback_error) == ("song.wav", set())
     assert chosen(3) == set(), "a reload keeps the relays disabled"
     assert commands.call("rtpengine:enable", ["192.0.2.7:2223", "1"]) == "OK"
@@ -78,7 +78,7 @@ def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "1"]) == "OK"
     follower.tick()
     assert (chosen(), chosen(3)) == ({"192.0.2.7:2223", "192.0.2.8:2223"}, {"192.0.2.7:2223"})
-    follower.set_relays_and_hold_music(
+    follower.configure_media_relays(
         build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), ""
     )
     assert chosen() == {"192.0.2.8:2223"}, "the reload removed the other relay"
@@ -91,9 +91,9 @@ def test_rtpengine_enable_gets_current_version(context, of_set):
     assert (
         CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
     )
-    (fact,) = GatewayStateStore(context.tables.gateway_states, 2, HybridClock()).records_of_kind(
-        RECORD_KIND_ADMIN_STATE
-    )
+    (fact,) = GatewayStateStore(
+        context.tables.gateway_states, 2, HybridClock()
+    ).iter_states_of_type(RECORD_KIND_ADMIN_STATE)
     assert version_timestamp_ms(fact.version) >= began_ms
 
 
@@ -104,7 +104,7 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(context, tmp_p
     sets = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7", "3 == 192.0.2.8")), {})
     for _ in range(2):  # like two workers with the same PID
         follower = MediaRelayListUpdater(context, worker, sockets)
-        follower.set_relays_and_hold_music(sets, "")
+        follower.configure_media_relays(sets, "")
         worker.features[MediaAnchor].relay_client.set_relay_health("192.0.2.8:2223", True)
         follower.tick()
     assert all(datagram.endswith(b" d7:command4:pinge") for datagram in sent)

@@ -18,7 +18,7 @@ import pytest
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, TLS
 from proxy.limits.counters import CONNECTIONS_OPENED, TLS_CERTIFICATE_DAYS_LEFT
 from proxy.limits.source_keys import parse_source_key
-from proxy.shm.draining_calls import DrainingWorkerCalls
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import (
     STREAMS_PROCESS_STATE_ACCEPTING,
@@ -26,7 +26,7 @@ from proxy.shm.flows import (
     FlowTable,
     FlowTables,
 )
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import parse_address
 from tests.support.streams.loop_harness import UNSENT, harness
@@ -35,7 +35,7 @@ from tests.support.streams.tls_handshake import handshake, phone_context
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import is_readable, without_root_privileges
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.settings.certificates import TlsContexts
 from workers.settings.streams import TlsSettings
 from workers.settings.value_types import Endpoint
@@ -43,7 +43,7 @@ from workers.streams.process import StreamTransportProcess, run, stat_tls_files
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system.stream_listeners import StreamListener, open_listening_socket
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
-from workers.tables.streams import TLS_TICKET_KEY_BYTES, SharedStreamTransportResources
+from workers.tables.streams import TLS_TICKET_KEY_BYTES, StreamListenersAndQueues
 
 
 @pytest.mark.parametrize("verifies", [True, False])
@@ -81,7 +81,7 @@ def test_only_configured_cas_are_trusted(tmp_path):
 
 def assert_session_resumes_in_rebuilt_context(process, context) -> None:
     phone = phone_context()
-    contexts = [process.build_tls_ws_proxy_handshaker(context).certificates for _ in range(2)]
+    contexts = [process.build_connection_handshaker(context).certificates for _ in range(2)]
     session = handshake(contexts[0].server_contexts[0], phone).session
     assert handshake(contexts[1].server_contexts[-1], phone, session).session_reused, (
         "session tickets are valid in all contexts"
@@ -101,7 +101,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, 
     process.process_context, process.tls_file_metadata = context, stat_tls_files(context.config)
     counted = context.tables.process_table.counters(3)
     process.loop = SimpleNamespace(
-        connection_handshaker=process.build_tls_ws_proxy_handshaker(context), counters=counted
+        connection_handshaker=process.build_connection_handshaker(context), counters=counted
     )
     assert process.update_cert_days_left() == counted.get(TLS_CERTIFICATE_DAYS_LEFT) == 29
 
@@ -181,8 +181,8 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
             listeners[number] = StreamListener(number, transport, endpoint, sock)
             stack.enter_context(socket.create_connection(sock.getsockname())).sendall(b"\x16")
             assert is_readable(sock, 5_000)
-        mailboxes = (Mailbox.open(4_096), Mailbox.open(4_096))
-        context.stream_tables = SharedStreamTransportResources(
+        mailboxes = (IpcMailbox.open(4_096), IpcMailbox.open(4_096))
+        context.stream_tables = StreamListenersAndQueues(
             (*listeners.values(),), mailboxes, FlowTables(tables)
         )
         assert run(context) == 0
@@ -200,7 +200,7 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
         listeners,
         ("https://phone.test",),
     )
-    assert (counted.get(CONNECTIONS_OPENED), loop.flows.streams_process_state) == (
+    assert (counted.get(CONNECTIONS_OPENED), loop.flows.owner_process_state) == (
         2,
         STREAMS_PROCESS_STATE_STOPPED,
     )
@@ -228,7 +228,7 @@ def test_bans_are_checked_each_second_and_certificates_each_minute(context, monk
     monkeypatch.setattr(
         ChildProcessContext,
         "heartbeat",
-        lambda _: done.append(process.flow_table.streams_process_state),
+        lambda _: done.append(process.flow_table.owner_process_state),
     )
     assert process.serve() == 0
     watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
@@ -272,7 +272,9 @@ def test_new_ban_closes_connections_as_another_ban_expires(context):
 
 
 def test_worker_started_after_streams_process_receives_messages(context):
-    inbox = Inbox.create(str(context.config.node.runtime_dir / inbox_file_name(5)), 65_536)
+    inbox = InterProcessQueue.create(
+        str(context.config.node.runtime_dir / inbox_file_name(5)), 65_536
+    )
     context.tables.worker_by_call_id_shard.distribute_shards([5])
     WorkerDispatcher(context).report_unsent_request(b"BYE")
     assert [data for *_, data in inbox.pop_batch(9)] == [UNSENT + b"BYE"]
@@ -281,12 +283,12 @@ def test_worker_started_after_streams_process_receives_messages(context):
 def test_draining_workers_get_their_own_calls_and_are_woken(context):
     directory, slots, inboxes = context.config.node.runtime_dir, (5, 6), []
     for index in slots:
-        inboxes.append(Inbox.create(str(directory / inbox_file_name(index)), 65_536))
-        DrainingWorkerCalls.create(str(directory / draining_calls_file_name(index))).add(index)
+        inboxes.append(InterProcessQueue.create(str(directory / inbox_file_name(index)), 65_536))
+        CallIdsOfDrainingWorker.create(str(directory / draining_calls_file_name(index))).add(index)
         context.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
         context.inbox_eventfds[index] = os.eventfd(0)
         assert inboxes[-1].request_wakeup()
-    context.tables.worker_table.increment_commands_version()
+    context.tables.worker_table.increment_command_number()
     delivery, phone = WorkerDispatcher(context), parse_address(b"127.0.0.1", 5060)
     delivery.refresh_draining_workers()
     for index in slots:

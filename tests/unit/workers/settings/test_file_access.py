@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ShmError
-from workers.cli.command_line import check
+from workers.cli.command_line import check_config_and_policy
 from workers.settings.file import load_config
 from workers.settings.file_access import missing_hold_music_warnings, unreadable_file_warnings
 from workers.settings.sections import Config
@@ -41,7 +41,7 @@ def test_files_unreadable_by_server_user_are_reported(directory, capsys):
     assert unreadable_file_warnings(config) == []
     script.chmod(0o640)
     warning = f"{script} cannot be read by nobody, the owner of {directory}"
-    check(file)
+    check_config_and_policy(file)
     assert capsys.readouterr().out == f"{file}: no errors.\n{file}: {warning}.\n"
     assert unreadable_file_warnings(config) == [warning]
     os.setgroups([0])

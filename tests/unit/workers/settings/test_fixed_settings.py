@@ -16,7 +16,7 @@ from proxy.limits.algorithms import ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP
 from proxy.limits.pid_controller import PidGains
 from proxy.limits.source_keys import parse_source_key
 from proxy.shm import rate_limit_admin
-from proxy.shm.rate_limit_layout import RateLimitTiming
+from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.sip.digest_algorithms import MD5, SHA_256, SHA_512_256
 from proxy.streams.admission import ConnectionAdmission
@@ -25,10 +25,10 @@ from tests.support.calls.world import World, address
 from tests.support.workers.changed_settings import with_setting
 from workers.cli.process_roles import build_child_specs
 from workers.runtime.dialogs import (
-    build_dialog_rules,
+    build_dialog_tracking_settings,
     create_dialog_tracker,
     create_subscription_store,
-    dialog_rules_from_config,
+    dialog_tracking_settings_from_config,
     enable_dialog_tracking,
 )
 from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS
@@ -40,14 +40,14 @@ from workers.settings.routing_rules import (
 )
 from workers.settings.sections import Config
 from workers.settings.streams import max_connections_by_rlimit
-from workers.storage.mirror import default_sip_domain, implied_domain_of_location_rows
+from workers.storage.mirror import default_domain_for_location_rows, default_sip_domain
 from workers.storage.process import db_write_interval_by_table
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.process import build_stream_limits
 from workers.supervisor.resources import LogOutput
-from workers.tables.cluster import inherit_cluster_state
+from workers.tables.cluster import reopen_cluster_state_after_upgrade
 from workers.tables.dialogs import make_dialog_timer_settings
-from workers.tables.limits import build_rate_limit_timing, create_configured_rate_limit_pipes
+from workers.tables.limits import build_rate_limit_intervals, create_configured_rate_limiters
 from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import (
     ADDRESS_CACHED_TABLE_ID,
@@ -59,7 +59,7 @@ from workers.udp import authentication
 from workers.udp.anycast import setup_anycast_router
 from workers.udp.authentication import create_nonce_issuer
 from workers.udp.process import (
-    build_router_via_registering_node,
+    build_registrar_node_router,
     create_resolver,
     setup_delayed_register_responses,
 )
@@ -136,7 +136,7 @@ def config(config: Config) -> Config:
 
 
 def test_ratelimit_settings_reach_pipes_table(config, context):
-    timing = RateLimitTiming(
+    timing = RateLimitIntervals(
         counting_interval_ms=7_000,
         window_size_ms=4_000,
         time_slot_length_ms=500,
@@ -144,7 +144,7 @@ def test_ratelimit_settings_reach_pipes_table(config, context):
         idle_expiry_ms=90_000,
     )
     assert (
-        build_rate_limit_timing(config.ratelimit)
+        build_rate_limit_intervals(config.ratelimit)
         == timing
         == context.tables.rate_limits.timing_settings
     )
@@ -167,7 +167,7 @@ def test_configured_limits_apply_from_startup(config, log):
     assert rate_limit_admin.get_pid_controller_gains(tables.rate_limits) == PidGains()
     assert tables.flood_sources is not None
     assert tables.flood_sources.max_datagrams_per_interval > 10_000_000
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_dialog_settings_reach_dialog_table(config, context):
@@ -182,7 +182,7 @@ def test_dialog_settings_reach_dialog_table(config, context):
         300,
         1_024,
     )
-    assert context.tables.dialogs.dialog_id_epoch() > 1_700_000_000, (
+    assert context.tables.dialogs.dialog_id_generator_seed() > 1_700_000_000, (
         "dialog IDs are not reused after a restart"
     )
 
@@ -190,8 +190,8 @@ def test_dialog_settings_reach_dialog_table(config, context):
 def test_dialog_setup_timeout_follows_timer_c(config, context):
     config = with_setting(config, "dialog", "sharing_tag", "vip")
     context.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
-    rules = dialog_rules_from_config(context)
-    assert build_dialog_rules(config.dialog, 7, 180, replicated=True).replicated
+    rules = dialog_tracking_settings_from_config(context)
+    assert build_dialog_tracking_settings(config.dialog, 7, 180, replicated=True).replicated
     assert (rules.setup_timeout_s, rules.default_sharing_tag, rules.is_anycast_cluster) == (
         1_120,
         b"vip",
@@ -200,8 +200,8 @@ def test_dialog_setup_timeout_follows_timer_c(config, context):
     cluster = config.cluster.model_copy(update={"anycast": True})
     context.config = config.model_copy(update={"cluster": cluster})
     assert (
-        dialog_rules_from_config(context).is_anycast_cluster,
-        dialog_rules_from_config(context).replicated,
+        dialog_tracking_settings_from_config(context).is_anycast_cluster,
+        dialog_tracking_settings_from_config(context).replicated,
     ) == (True, False)
 
 
@@ -233,7 +233,7 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, context, is_listed):
     config = with_setting(config, "ratelimit", "default_algorithm", "RED")
     pipes = context.tables.rate_limits
     if is_listed:
-        create_configured_rate_limit_pipes(pipes, config)
+        create_configured_rate_limiters(pipes, config)
     else:
         ratelimit = build_rate_limiter(
             config, pipes, context.tables.process_table.counters(context.process_table_row)
@@ -318,16 +318,16 @@ def test_home_nodes_are_mapped_to_site_addresses(config, context, node, own):
     cluster = {"bind": "tcp://127.0.0.1", "peers": peers, "insecure": True, "homes": homes}
     node_section = {**config.node.model_dump(), "id": node}
     context.config = Config.model_validate({"node": node_section, "cluster": cluster})
-    router: Any = build_router_via_registering_node(context, None)  # type: ignore[arg-type]
+    router: Any = build_registrar_node_router(context, None)  # type: ignore[arg-type]
     assert router.own_address == own
     assert router.peer_addresses[3] == b"10.1.0.10:5060"
     assert (2 in router.peer_addresses) == (node == 9)
 
 
 def test_rows_omit_default_domain_without_use_domain(config, context):
-    assert implied_domain_of_location_rows(context) == b""
+    assert default_domain_for_location_rows(context) == b""
     context.config = with_setting(config, "storage", "use_domain", False)
-    assert implied_domain_of_location_rows(context) == b"example.com"
+    assert default_domain_for_location_rows(context) == b"example.com"
     context.config = Config.model_validate({"listen": {"udp": ["[2001:db8::5]:5060"]}})
     assert default_sip_domain(context) == b"[2001:db8::5]"
 
@@ -380,13 +380,16 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     config = Config.model_validate({**sections, "cluster": cluster})
     tables = open_shared_tables(config, log)
     assert tables.cluster_state is not None
-    for page in (tables.cluster_state, inherit_cluster_state(tables.cluster_state.arena, config)):
+    for page in (
+        tables.cluster_state,
+        reopen_cluster_state_after_upgrade(tables.cluster_state.arena, config),
+    ):
         assert page.expiry_cutoffs()[:2] == (
             config.node.id,
             DEFAULT_CLUSTER_TIMERS.replica_expiry_grace_s + 14,
         )
         assert page.has_sharing_tag(b"vip")
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_clean_shutdown_marks_every_table_clean(config, log):
@@ -397,7 +400,7 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
             *(tables.query_cache, tables.requests_awaiting_phones, *tables.script_tables.values()),
         ]
         results = [table.crash_recovery_result for table in persistent]
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
     assert len(results) == 7
     assert all(result is not None and result.was_clean and result.same_boot for result in results)
 
@@ -405,7 +408,8 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
 def test_each_list_has_a_page_to_itself(context):
     lists = (DOMAIN_CACHED_TABLE_ID, ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID)
     locations = [
-        context.tables.access_control_tables.locate_shared_table_copy(list_id) for list_id in lists
+        context.tables.access_control_tables.locate_cached_database_table(list_id)
+        for list_id in lists
     ]
     for number, (page, index) in zip(lists, locations, strict=True):
         page.publish_rows(index, [[b"%d" % number]])
@@ -453,7 +457,7 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
             )
         )
         tables.access_control_tables.nonces.record_use(1, 1 << 41, 1, 0, 1)
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
     values, in_use = zip(*results, strict=True)
     assert values[0] == values[1] != values[2] == values[3]
     assert in_use == (0, 1, changed[0] == "storage", 1), (
@@ -543,7 +547,7 @@ def test_anycast_nodes_identify_themselves(config, context):
         worker: Any = SimpleNamespace(internal_message_handlers={}, dialog_tracker=None)
         nonces, calls = (
             create_nonce_issuer(context, context.config.auth),
-            dialog_rules_from_config(context),
+            dialog_tracking_settings_from_config(context),
         )
         worker.server_identity = build_server_identity(context)
         in_via = b";node=7;" in worker.server_identity.via_prefixes[0]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from workers.cli.command_line import check
+from workers.cli.command_line import check_config_and_policy
 from workers.settings.node import PUBLIC_EXAMPLE_SECRETS
 
 ROOT = Path(__file__).parents[4]
@@ -24,7 +24,7 @@ def test_check_warns_about_a_guessable_secret(tmp_path, capsys, secret, warning)
     (tmp_path / "policy.py").write_text("async def on_request(request): pass\n")
     config = tmp_path / "sipherd.toml"
     config.write_text(f'[node]\nsecret = "{secret}"\n[routing]\nscript = "policy.py"\n')
-    check(config)
+    check_config_and_policy(config)
     output = capsys.readouterr().out
     assert secret not in output
     assert re.findall(r"\[node\] secret (.*?),", output) == ([warning] if warning else [])

@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from workers.cli.command_line import check
+from workers.cli.command_line import check_config_and_policy
 from workers.settings.policy_script import load_policy
 from workers.settings.script_analysis import ScriptAnalysis
 from workers.settings.script_open_relay import find_open_relays
@@ -65,5 +65,5 @@ def test_only_unchecked_relays_are_reported(name, tmp_path):
 def test_check_prints_the_warning_with_file_and_line(tmp_path, capsys):
     (script := tmp_path / "policy.py").write_text("async def on_request(r):\n    r.relay()\n")
     (config := tmp_path / "sipherd.toml").write_text('[routing]\nscript = "policy.py"\n')
-    check(config)
+    check_config_and_policy(config)
     assert f"warning: possible open relay at {script}:2: " in capsys.readouterr().out

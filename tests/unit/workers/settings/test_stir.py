@@ -248,7 +248,10 @@ def test_incomplete_settings_are_rejected(tmp_path, setting, message):
 def test_child_processes_get_the_validated_contents_but_dumps_do_not(tmp_path):
     config = load_config(write_settings(tmp_path))
     (tmp_path / "shaken.key").write_text("damaged later")
-    assert pickle.loads(pickle.dumps(config)).stir.file_contents["key"] == OUR_SIGNER.key_pem
+    assert (
+        pickle.loads(pickle.dumps(config)).stir.file_contents_by_setting["key"]
+        == OUR_SIGNER.key_pem
+    )
     assert "PRIVATE KEY" not in f"{config!r} {config.stir.model_dump()}"
 
 

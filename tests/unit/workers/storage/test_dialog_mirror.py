@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
-from proxy.dialog.record import dialog_counter_increment, dialog_key
+from proxy.dialog.record import dialog_key, packed_early_and_active_count
 from proxy.dialog.rows import dialog_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import counters as counter_ids
-from proxy.shm.record_loss import mark_no_records_lost_since, no_records_lost_since_ms
+from proxy.shm.table_integrity import set_intact_since_timestamp_if_unset, table_intact_since_ms
 from proxy.storage import schema
 from tests.support.storage.sqlite_database import empty_database, execute, rescan
 from workers.runtime.child import ChildProcessContext
@@ -24,7 +24,7 @@ from workers.settings.sections import Config
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database
 from workers.storage.dialog_mirror import DialogSqlMirror
-from workers.storage.mirror import record_version_for_time
+from workers.storage.mirror import unix_time_to_record_version
 
 UP = DialogState.CONFIRMED
 STARTED = -100
@@ -61,7 +61,7 @@ def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
     dialog_record = DialogRecord(dialog_key(b"call%d" % number, b"a"), node, 1, number, state=UP)
     dialog_record.owner_node, dialog_record.version, dialog_record.timeout_at = (
         node,
-        record_version_for_time(now + second),
+        unix_time_to_record_version(now + second),
         now + 600,
     )
     dialog_record.created_ms = dialog_record.answered_ms = (now - 900) * 1_000
@@ -71,10 +71,8 @@ def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
 
 
 def store(mirror: DialogSqlMirror, record: DialogRecord, payload: bytes = b"") -> None:
-    commit_stamp = mirror.table.read_with_commit_stamp(record.key)[1]
-    assert mirror.table.commit(
-        record.key, commit_stamp, payload or encode_dialog_record(record), 0, 0
-    )
+    cas_token = mirror.table.read_with_cas_token(record.key)[1]
+    assert mirror.table.commit(record.key, cas_token, payload or encode_dialog_record(record), 0, 0)
 
 
 def insert(mirror: DialogSqlMirror, record: DialogRecord, **changed: Any) -> None:
@@ -95,13 +93,13 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     store(mirror, damaged, b"x")
     mirror.queue_changed_keys([damaged.key]), mirror.flush()
     insert(mirror, damaged), insert(mirror, remote), insert(mirror, ended)
-    assert (mirror.reconcile_with_database(), table.count, table.statistics_total) == (
+    assert (mirror.reconcile_with_database(), table.count, table.total_item_count) == (
         2,
         2,
-        2 * dialog_counter_increment(UP),
+        2 * packed_early_and_active_count(UP),
     )
     assert table.expires_at(remote.key) == now + 600
-    assert mirror.profile_table.counts_by_prefix(b"", now) == [(b"all\0", 2, 0)]
+    assert mirror.profile_table.dialog_counts_by_key_prefix(b"", now) == [(b"all\0", 2, 0)]
     hashes = {table.hash_key(dialog_record.key) for dialog_record in (damaged, remote)}
     assert {*mirror.profile_table.list_dialog_hashes(b"all\0")} == hashes
 
@@ -118,7 +116,7 @@ def test_opensips_change_wins_unless_dialog_changed_since_start(
     store(mirror, stored), insert(mirror, call(basis, node=9), timeout=stored.timeout_at + 7)
     assert mirror.reconcile_with_database() == counts
     dialog_record = decode_dialog_record(
-        stored.key, mirror.table.read_with_commit_stamp(stored.key)[0]
+        stored.key, mirror.table.read_with_cas_token(stored.key)[0]
     )
     assert (dialog_record.timeout_at - stored.timeout_at, dialog_record.node) == (
         7 if counts else 0,
@@ -135,7 +133,7 @@ def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     store(mirror, stored := call(-30)), mirror.queue_changed_keys([stored.key])
     assert versions(mirror) == [stored.version], "the clock was ahead"
     store(mirror, stored := call(-25)), mirror.queue_changed_keys([stored.key])
-    mirror.record_version_at_last_shutdown = record_version_for_time(int(time.time()))
+    mirror.record_version_at_last_shutdown = unix_time_to_record_version(int(time.time()))
     assert versions(mirror) == [stored.version], (
         "its row exists, so it did not end during the downtime"
     )
@@ -188,25 +186,23 @@ def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
     store(mirror, stored := call(50)), insert(mirror, stored, timeout=stored.timeout_at + 7)
     mirror.reconcile_with_database()
     assert (
-        decode_dialog_record(stored.key, mirror.table.read_with_commit_stamp(stored.key)[0]).version
+        decode_dialog_record(stored.key, mirror.table.read_with_cas_token(stored.key)[0]).version
         > stored.version
     )
 
 
 def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
-    mark_no_records_lost_since(mirror.table, time.time() - 50)
+    set_intact_since_timestamp_if_unset(mirror.table, time.time() - 50)
     ended, earlier, remote, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
     remote.owner_node = 7
     store(mirror, damaged, b"x")
     for dialog_record in (ended, earlier, remote, damaged):
-        dialog_record.created_ms = no_records_lost_since_ms(mirror.table) - (
-            dialog_record is earlier
-        )
+        dialog_record.created_ms = table_intact_since_ms(mirror.table) - (dialog_record is earlier)
         dialog_record.answered_ms = dialog_record.created_ms + 2_000
         insert(mirror, dialog_record)
     assert (
         mirror.reconcile_with_database(),
-        mirror.table.read_with_commit_stamp(ended.key)[0],
+        mirror.table.read_with_cas_token(ended.key)[0],
     ) == (
         3,
         None,
@@ -221,7 +217,7 @@ def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(locked.key)))
     # changed concurrently
     store(mirror, later), mirror.compute_row_changes(later.key, encode_dialog_record(call(-1, 3)))
-    store(mirror, ended), mirror.queue_all_records()
+    store(mirror, ended), mirror.queue_all_records_for_writing()
     assert (versions(mirror), table.count) == ([later.version], 1)
 
 

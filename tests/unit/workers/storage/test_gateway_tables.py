@@ -107,7 +107,7 @@ def snapshot_files(context: Any) -> set[str]:
 def test_old_snapshots_are_deleted_and_latest_survives_restart(context, database):
     tables = GatewayTableLoader(context, [database])
     # the last generation has one digit more than the previous one
-    context.tables.gateways.publish_db_gateway_list_version(8 - MAX_SNAPSHOT_FILES)
+    context.tables.gateways.publish_gateway_list_version(8 - MAX_SNAPSHOT_FILES)
     for _ in range(MAX_SNAPSHOT_FILES + 2):
         tables._load(configured_gateway_tables(context.config))
     last = context.tables.gateways.db_gateway_list_version
@@ -116,7 +116,7 @@ def test_old_snapshots_are_deleted_and_latest_survives_restart(context, database
     }
     assert len(tables._route_snapshots_kept_open) == MAX_SNAPSHOT_FILES
     tables._route_snapshots_kept_open.clear()  # the process has exited
-    context.tables.gateways.publish_db_gateway_list_version(0)  # as after a reboot
+    context.tables.gateways.publish_gateway_list_version(0)  # as after a reboot
     successor = GatewayTableLoader(context, [])
     assert context.tables.gateways.db_gateway_list_version == last
     assert len(successor._route_snapshots_kept_open) == 1, (
@@ -142,7 +142,7 @@ def test_unfinished_snapshot_falls_back_to_previous_one(context, database):
     GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
     (context.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
     (context.config.node.runtime_dir / "gateways-copy.book").touch()
-    context.tables.gateways.publish_db_gateway_list_version(0)
+    context.tables.gateways.publish_gateway_list_version(0)
     successor = GatewayTableLoader(context, [database])
     assert context.tables.gateways.db_gateway_list_version == 1
     successor._load(configured_gateway_tables(context.config))

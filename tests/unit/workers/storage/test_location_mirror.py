@@ -23,8 +23,8 @@ from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.row_differences import NO_KNOWN_ROWS
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.tombstones import make_binding_tombstone, make_wildcard_binding_list
-from proxy.storage.rejected_writes import aor_change_hash
+from proxy.registrar.tombstones import make_binding_tombstone, make_bindings_for_wildcard_contact
+from proxy.storage.rejected_writes import hash_aor_and_version
 from proxy.versions.hlc import HybridClock
 from tests.support.storage.sqlite_database import NOW, empty_database, execute, phone, rescan
 from tests.support.workers.changed_settings import with_setting
@@ -36,7 +36,7 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.location_mirror import TOMBSTONE_TABLE_RETRY_S, LocationSqlMirror
-from workers.storage.mirror import WriteBatch, default_sip_domain, record_version_for_time
+from workers.storage.mirror import WriteBatch, default_sip_domain, unix_time_to_record_version
 from workers.storage.mirrored_table import MAX_OBSOLETE_KEYS_IN_WRITE_QUEUE
 from workers.storage.row_writer import DELETE_CHUNK_ROWS
 from workers.storage.shutdown_marker import write_shutdown_marker
@@ -89,23 +89,21 @@ def contacts(mirror: LocationSqlMirror) -> list[str]:
 
 def put(mirror: LocationSqlMirror, *bindings: Binding, key: bytes = AOR) -> None:
     """Replace the record's bindings and write them to the database."""
-    assert commit_bindings(
-        mirror.table, key, mirror.table.read_with_commit_stamp(key)[1], [*bindings]
-    )
+    assert commit_bindings(mirror.table, key, mirror.table.read_with_cas_token(key)[1], [*bindings])
     mirror.queue_changed_keys([key]), mirror.flush()
 
 
 def changed_at(second: int, binding: Binding) -> Binding:
     """Return `binding`, marked as changed `second` seconds from now."""
     binding.replication_version, binding.modified_at = (
-        record_version_for_time(NOW + second),
+        unix_time_to_record_version(NOW + second),
         NOW + second,
     )
     return binding
 
 
 def stored(context: ChildProcessContext) -> list[Binding]:
-    payload = context.tables.location.read_with_commit_stamp(AOR)[0]
+    payload = context.tables.location.read_with_cas_token(AOR)[0]
     return [] if payload is None else decode_bindings(payload)
 
 
@@ -144,7 +142,7 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1"), phone(b"sip:b@h1")])
     write(mirror)
     for kv_store in ("NULL", f'\'{{"_v":"{(NOW + 3_000) * 1_000 << 16:016x}"}}\''):
-        table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
+        table.commit(AOR, table.read_with_cas_token(AOR)[1], None, 0, 0)
         query = text(f"UPDATE location SET kv_store = {kv_store}")
         mirror.database.run_in_transaction(
             lambda connection, query=query: connection.execute(query)
@@ -205,7 +203,7 @@ def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
 def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, context, editor, ahead_s, left):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
-    tombstone.replication_version = record_version_for_time(int(time.time()) + ahead_s)
+    tombstone.replication_version = unix_time_to_record_version(int(time.time()) + ahead_s)
     mirror.database.run_in_transaction(
         lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
     )
@@ -224,7 +222,7 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, context)
     write(mirror)
     mirror.start_rescan()
     tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
-    tombstone.replication_version = record_version_for_time(NOW + 2)
+    tombstone.replication_version = unix_time_to_record_version(NOW + 2)
     mirror.database.run_in_transaction(
         lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
     )
@@ -240,8 +238,8 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, context)
 
 def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, context):
     live, tombstone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
-    live.replication_version = tombstone.replication_version = record_version_for_time(NOW - 9)
-    mirror.record_version_at_last_shutdown = record_version_for_time(NOW)
+    live.replication_version = tombstone.replication_version = unix_time_to_record_version(NOW - 9)
+    mirror.record_version_at_last_shutdown = unix_time_to_record_version(NOW)
     assert mirror.compute_row_changes(AOR, encode_bindings([live])) is None, (
         "it expires at the same moment"
     )
@@ -258,8 +256,8 @@ def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirro
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1", 1), phone(b"sip:b@h1", 2)])
     assert write(mirror) == ["sip:a@h1", "sip:b@h1"]
     tombstone = make_binding_tombstone(phone(b"sip:a@h2", 1), NOW, 8)
-    tombstone.replication_version = record_version_for_time(NOW + 2)
-    commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [tombstone])
+    tombstone.replication_version = unix_time_to_record_version(NOW + 2)
+    commit_bindings(table, AOR, table.read_with_cas_token(AOR)[1], [tombstone])
     assert write(other) == ["sip:b@h1"]
 
 
@@ -336,7 +334,7 @@ def test_contacts_distinguished_by_call_id_are_loaded_separately(make_mirror, co
     if not by_call_id:
         execute(mirror, "UPDATE location SET callid = 'another'")
     else:
-        table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
+        table.commit(AOR, table.read_with_cas_token(AOR)[1], None, 0, 0)
     make_mirror().reconcile_with_database()
     assert len(stored(context)) == 1 + by_call_id
 
@@ -350,8 +348,8 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, context):
     commit_bindings(table, AOR, 0, [non_ascii])
     assert write(mirror) == write(mirror) == ["sip:a@h1"]
     assert mirror.counters.get(counter_ids.STORAGE_ROWS_WRITTEN) == 1
-    table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
-    mirror.queue_all_records(), mirror.flush()
+    table.commit(AOR, table.read_with_cas_token(AOR)[1], None, 0, 0)
+    mirror.queue_all_records_for_writing(), mirror.flush()
     assert contacts(mirror) == []
 
 
@@ -371,11 +369,11 @@ def test_stripe_or_whole_table_can_be_marked_pending(mirror, monkeypatch):
     monkeypatch.setattr("workers.storage.mirrored_table.RECORDS_PER_TABLE_SCAN_BATCH", 2)
     for key in keys:
         commit_bindings(table, key, 0, [phone(b"sip:a@h")])
-    mirror.queue_all_records()
+    mirror.queue_all_records_for_writing()
     assert {*mirror.keys_to_write} == keys
     mirror.flush()
     stripes = {key: table.hash_key(key) & table.lock_stripe_mask for key in keys}
-    mirror.queue_records_of_lock_stripe(last := max(stripes.values()))
+    mirror.queue_lock_stripe_for_writing(last := max(stripes.values()))
     assert {*mirror.keys_to_write} == {key for key in keys if stripes[key] == last}
 
 
@@ -400,7 +398,7 @@ def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, edit
     mirror.queue_changed_keys(keys), mirror.flush()
     execute(mirror, "UPDATE location SET contact_id = substr(username, 2)")  # consecutive IDs
     for key in keys:
-        table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
+        table.commit(key, table.read_with_cas_token(key)[1], None, 0, 0)
     assert mirror.reconcile_with_database() == 5
     assert seen == [(5, 2), (5, 4), (5, 5), (0, 5), (0, 5), (2, 5), (4, 5), (5, 5)]
     mirror.flush()
@@ -451,10 +449,10 @@ def test_concurrent_register_and_database_change_are_both_kept(
     write(mirror)
     monkeypatch.setattr(location_mirror, name, come_between)
     if event_ == "loaded":
-        table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
+        table.commit(AOR, table.read_with_cas_token(AOR)[1], None, 0, 0)
     elif event_ == "removal received":
         tombstone = make_binding_tombstone(phone(b"sip:a@h"), NOW, 8)
-        tombstone.replication_version = record_version_for_time(NOW + 2)
+        tombstone.replication_version = unix_time_to_record_version(NOW + 2)
         mirror.database.run_in_transaction(
             lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
         )
@@ -462,7 +460,7 @@ def test_concurrent_register_and_database_change_are_both_kept(
         execute(mirror, "DELETE FROM location WHERE contact = 'sip:a@h'")
         monkeypatch.setattr(
             "workers.storage.mirror.consume_shutdown_marker",
-            lambda *_: record_version_for_time(NOW + 2),
+            lambda *_: unix_time_to_record_version(NOW + 2),
         )
     mirror.reconcile_with_database()
     written = write(mirror)
@@ -478,7 +476,7 @@ def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     table = mirror.table
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1")])
     write(mirror)
-    table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
+    table.commit(AOR, table.read_with_cas_token(AOR)[1], None, 0, 0)
     other = make_mirror()
     table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
     other.load_rows(next(other.read_row_pages(9)))
@@ -531,7 +529,7 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
         execute(mirror, "UPDATE location SET user_agent = 'old'")
         execute(mirror, "DELETE FROM seen")
         for key in keys:
-            commit_bindings(table, key, table.read_with_commit_stamp(key)[1], [binding])
+            commit_bindings(table, key, table.read_with_cas_token(key)[1], [binding])
         mirror.queue_changed_keys(keys), mirror.flush()
         for name in ("location", "sipherd_removed"):
             numbers = execute(mirror, f"SELECT number FROM seen WHERE name = '{name}'")
@@ -580,12 +578,12 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
     )
     put(mirror), put(mirror, changed_at(0, phone(b"sip:a@h")), key=bob)
     other.reconcile_with_database()
-    assert other.table.read_with_commit_stamp(AOR)[0] is None, (
+    assert other.table.read_with_cas_token(AOR)[0] is None, (
         "no tombstone is stored for an unknown AoR"
     )
     assert all(
         binding.flags & TOMBSTONE_FLAG
-        for binding in decode_bindings(other.table.read_with_commit_stamp(bob)[0])
+        for binding in decode_bindings(other.table.read_with_cas_token(bob)[0])
     )
 
 
@@ -601,14 +599,14 @@ def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
     other, key, (tombstone,) = (
         make_mirror(),
         user + b"@example.com",
-        make_wildcard_binding_list(),
+        make_bindings_for_wildcard_contact(),
     )
     other.reconcile_with_database()
     put(mirror, changed_at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
     commit_bindings(
         other.table,
         b"bob@example.com",
-        other.table.read_with_commit_stamp(b"bob@example.com")[1],
+        other.table.read_with_cas_token(b"bob@example.com")[1],
         [changed_at(1, make_binding_tombstone(tombstone, NOW, 8))],
     )
     other.queue_changed_keys([b"bob@example.com"])
@@ -654,20 +652,20 @@ def test_opensips_row_is_newer_than_bindings_from_before_start(
     commit_bindings(
         mirror.table,
         AOR,
-        mirror.table.read_with_commit_stamp(AOR)[1],
+        mirror.table.read_with_cas_token(AOR)[1],
         [changed_at(local_second, phone(contact))],
     )
     context.tables.process_table.claim_row(0, os.getpid(), "supervisor", NOW - 100)
     (started := make_mirror()).reconcile_with_database()
     assert sorted(binding.replication_version for binding in stored(context)) == [
-        record_version_for_time(NOW + n) for n in expected
+        unix_time_to_record_version(NOW + n) for n in expected
     ]
     assert (mirror.clock.uses_local_time, started.clock.uses_local_time) == (False, True)
 
 
 def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, context):
     put(mirror, changed_at(0, phone(b"sip:a@h")))
-    mirror.table.commit(AOR, mirror.table.read_with_commit_stamp(AOR)[1], b"damaged", 0, 0)
+    mirror.table.commit(AOR, mirror.table.read_with_cas_token(AOR)[1], b"damaged", 0, 0)
     assert write(mirror) == ["sip:a@h"]
     by_hand = "contact_id = 0, kv_store = NULL, last_modified = '1900-01-01 00:00:01'"
     execute(mirror, f"UPDATE location SET {by_hand}"), mirror.reconcile_with_database()
@@ -684,7 +682,8 @@ def test_returning_node_recognizes_its_rows_by_id_or_version(
     context.config = with_setting(context.config, "registrar", "match_call_id", True)
     context.config = with_setting(context.config, "storage", "use_domain", use_domain)
     monkeypatch.setattr(
-        "workers.storage.mirror.consume_shutdown_marker", lambda *_: record_version_for_time(NOW)
+        "workers.storage.mirror.consume_shutdown_marker",
+        lambda *_: unix_time_to_record_version(NOW),
     )
     mirror, binding = make_mirror(), changed_at(-9, phone(b"sip:a@h"))
     binding.replication_version += 1
@@ -709,7 +708,7 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, context)
     remote.origin_node = 8
     put(other, first[0], remote, first[2])
     commit_bindings(
-        mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [*first[:2], local]
+        mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], [*first[:2], local]
     )
     rescan(mirror)
     assert [(binding.origin_node, binding.modified_at - NOW) for binding in stored(context)] == [
@@ -728,18 +727,18 @@ def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, context, mon
     mirror = make_mirror()
     put(mirror, changed_at(80_000, phone(b"sip:a@h")))
     (
-        commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
+        commit_bindings(mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], []),
         mirror.reconcile_with_database(),
     )
     assert [binding.replication_version for binding in stored(context)] == [
-        record_version_for_time(NOW + 80_000)
+        unix_time_to_record_version(NOW + 80_000)
     ]
     put(mirror, changed_at(160_000, phone(b"sip:a@h")))
     (
-        commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
+        commit_bindings(mirror.table, AOR, mirror.table.read_with_cas_token(AOR)[1], []),
         mirror.reconcile_with_database(),
     )
-    assert stored(context)[0].replication_version <= record_version_for_time(
+    assert stored(context)[0].replication_version <= unix_time_to_record_version(
         int(time.time()) + 86_400
     ), "at most one day ahead"
 
@@ -749,7 +748,7 @@ def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
         put(mirror, phone(b"sip:a@h")),
         mirror.queue_changed_keys([AOR]),
         mirror.start_rescan(),
-        mirror.enter_standby(),
+        mirror.stop_writing_to_database(),
     )
     assert (
         mirror.is_in_sync,
@@ -779,11 +778,11 @@ def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, conte
     over.expires_at = NOW - 1
     (
         put(mirror, over, key=b"bob"),
-        commit_bindings(table, b"bob", table.read_with_commit_stamp(b"bob")[1], []),
+        commit_bindings(table, b"bob", table.read_with_cas_token(b"bob")[1], []),
     )
     put(mirror, changed_at(0, phone(b"sip:a@h", 1)), changed_at(0, phone(b"sip:b@h")))
     moved = changed_at(1, phone(b"sip:moved@h", 1))  # the same flow
-    commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [moved, stored(context)[1]])
+    commit_bindings(table, AOR, table.read_with_cas_token(AOR)[1], [moved, stored(context)[1]])
     assert (mirror.reconcile_with_database(), table.count, len(stored(context))) == (0, 1, 2)
     put(mirror), write(mirror)
     counted = map(
@@ -807,7 +806,7 @@ def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
     piece.tombstones = [(AOR, changed_at(n, phone(b"sip:gone@h"))) for n in (4, 5)]
     mirror.on_write_rejected(AOR, piece, SqlStatementRejected("no"))
     assert mirror.hashes_of_rejected_writes == {
-        aor_change_hash(AOR, record_version_for_time(NOW + n)) for n in range(1, 6)
+        hash_aor_and_version(AOR, unix_time_to_record_version(NOW + n)) for n in range(1, 6)
     }
 
 
@@ -837,7 +836,7 @@ def test_database_with_incompatible_location_table_is_unavailable(mirror, change
 
 def test_row_refreshed_by_peer_survives_local_expiry(mirror):
     put(mirror, changed_at(0, phone(b"sip:a@h")))
-    local, remote = (f"{record_version_for_time(NOW + second):016x}" for second in (0, 1))
+    local, remote = (f"{unix_time_to_record_version(NOW + second):016x}" for second in (0, 1))
     execute(mirror, f"UPDATE location SET kv_store = replace(kv_store, '{local}', '{remote}')")
     put(mirror)
     assert contacts(mirror) == ["sip:a@h"]

@@ -29,9 +29,9 @@ from proxy.storage.queries import (
     QueryResultPart,
     QueryStatus,
     StorageQuery,
-    decode_result_part,
+    decode_query_result_chunk,
     decode_storage_query,
-    encode_result_part,
+    encode_query_result_chunk,
 )
 from tests.support.calls.world import World
 from workers.control.commands import CommandRegistry
@@ -63,7 +63,7 @@ from workers.tables.users import build_query_cache
 @pytest.mark.parametrize(("rows", "more"), [(0, [False]), (200, [False]), (201, [True, False])])
 def test_last_part_of_result_is_marked(rows, more):
     assert [
-        decode_result_part(message).has_more
+        decode_query_result_chunk(message).has_more
         for message in encode_result_messages(1, QueryStatus.ANSWERED, [[b"x"]] * rows)
     ] == more
 
@@ -361,7 +361,9 @@ def test_query_is_retried_when_queue_is_full(context, world):
     )
     client.on_result_part(b"\1")
     assert not first.is_done, "a malformed result is ignored"
-    client.on_result_part(encode_result_part(QueryResultPart(1, QueryStatus.FAILED, False, [])))
+    client.on_result_part(
+        encode_query_result_chunk(QueryResultPart(1, QueryStatus.FAILED, False, []))
+    )
     assert first.result == StorageResult(QueryStatus.FAILED, [])
     fill(ring)
     client.query(QueryKind.DOMAINS, [], second)
@@ -392,7 +394,7 @@ def test_late_result_is_delivered_but_query_eventually_discarded(context, world,
     world.wait(1.2)
     assert late.results == never.results == [TIMED_OUT]
     client.on_result_part(
-        encode_result_part(QueryResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]]))
+        encode_query_result_chunk(QueryResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]]))
     )
     assert late.results == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
     assert list(client.in_flight_queries) == [2]
@@ -425,11 +427,15 @@ def test_query_with_longer_timeout_is_answered_later(context, world):
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], AsyncOperation())
     assert (patient.results, normal.results) == ([], [TIMED_OUT])
     client.on_result_part(
-        encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
+        encode_query_result_chunk(
+            QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]])
+        )
     )
     assert patient.results == [], "more result parts follow"
     client.on_result_part(
-        encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]]))
+        encode_query_result_chunk(
+            QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]])
+        )
     )
     assert patient.results == [StorageResult(QueryStatus.ANSWERED, [[b"row"], [b"last"]])]
 
@@ -449,7 +455,7 @@ def test_result_for_crashed_worker_is_ignored_by_replacement(context, world):
     successor.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], pending)
     for number, row in ((before.last_query_id, b"alice"), (successor.last_query_id, b"bob")):
         successor.on_result_part(
-            encode_result_part(QueryResultPart(number, QueryStatus.ANSWERED, False, [[row]]))
+            encode_query_result_chunk(QueryResultPart(number, QueryStatus.ANSWERED, False, [[row]]))
         )
     assert pending.result.rows == [[b"bob"]]
 
@@ -489,10 +495,11 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     databases, now = DatabaseSet(context), int(time.time())
     groups, preloads = SubscriberPreloader(context, databases), []
     for at in (80.0, 90.0):
-        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
+        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
     assert groups.last_row_id < 0, "lookups spread over a long time are no burst"
     for at in (91.0, 165.0, 167.0):
-        groups.count_lookups(1, at), groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
+        groups.on_individual_lookups(1, at)
+        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
         preloads.append(groups.last_row_id == 0)
         while groups.preload_next_batch(now):
             pass
@@ -518,14 +525,14 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
                 fetched,
             )
         groups.last_row_id = 7
-        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 500.0)
+        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 500.0)
         assert groups.last_row_id == 7, "a running preload continues"
         databases.run_in_transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
         assert not groups.preload_next_batch(now)
-        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 700.0)
+        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 700.0)
         groups.last_row_id, databases.databases[0].breaker.is_enabled = 0, False
         assert not groups.preload_next_batch(now), "the database has become unavailable"
-        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 999.0)
+        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 999.0)
         assert groups.last_row_id < 0
     databases.close()
-    context.tables.close(clean=True)
+    context.tables.close(is_clean_shutdown=True)

@@ -21,23 +21,23 @@ from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
 from proxy.storage.provisioned import SYNC_BUCKET_COUNT, record_bucket_index, record_id_for_key
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.storage.row_messages import (
-    RowSyncResponse,
-    decode_row_sync_message,
-    encode_all_rows_hash_announcement,
+    DatabaseSyncResponse,
+    decode_database_sync_message,
+    encode_checksum_announcement,
     encode_sync_response,
 )
 from tests.support.storage.sqlite_database import empty_database
 from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.user_cache import get_subscriber_cache, subscriber_cache_keys
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import provisioning, provisioning_state
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
-from workers.storage.provisioned_table import ProvisionedTable
+from workers.storage.provisioned_table import ReplicatedSqlTable
 from workers.storage.provisioning import (
     BROADCAST_NODE_ID,
     MAX_QUEUED_PEER_MESSAGES,
@@ -88,7 +88,7 @@ class Side:
             if isinstance(datagram, dict):
                 self.changes.append(datagram)
             else:
-                is_root = isinstance(decode_row_sync_message(datagram[1])[2], int)
+                is_root = isinstance(decode_database_sync_message(datagram[1])[2], int)
                 assert datagram[0] == (BROADCAST_NODE_ID if is_root else other.number)
                 other.inbox.put((self.number, datagram[1]))
         self.sent.clear()
@@ -110,13 +110,13 @@ def test_rows_written_on_one_node_are_reported_on_both(context, tmp_path, lines)
             {"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}
         ]
     assert (
-        Side(context, tmp_path, 1).thread._row_replication_state.record_index.root_hash
-        == one.thread._row_replication_state.record_index.root_hash
+        Side(context, tmp_path, 1).thread._row_replication_state.record_index.overall_checksum
+        == one.thread._row_replication_state.record_index.overall_checksum
     )
     assert any("invalid table replication message node=2" in line for line in lines)
     assert (
-        one.thread._row_replication_state.record_index.root_hash
-        == other.thread._row_replication_state.record_index.root_hash
+        one.thread._row_replication_state.record_index.overall_checksum
+        == other.thread._row_replication_state.record_index.overall_checksum
     )
     for event in ("local row changes detected ", "rows received from node node=1 "):
         (line,) = (line for line in lines if event in line)
@@ -137,8 +137,9 @@ def test_node_announces_checksum_right_after_applying_rows(context, tmp_path, mo
     )
     exchange(one, other)
     assert (
-        encode_all_rows_hash_announcement(
-            one.thread._table_names_hash, one.thread._row_replication_state.record_index.root_hash
+        encode_checksum_announcement(
+            one.thread._table_names_hash,
+            one.thread._row_replication_state.record_index.overall_checksum,
         )
         in reported
     )
@@ -184,11 +185,12 @@ def test_timing_of_checksum_announcements_and_requests(context, tmp_path, monkey
     monkeypatch.setattr(provisioning, "time", clock)
     mark = side.thread._table_names_hash
     same, other, third = (
-        encode_all_rows_hash_announcement(mark, n)
-        for n in (side.thread._row_replication_state.record_index.root_hash, 5, 6)
+        encode_checksum_announcement(mark, n)
+        for n in (side.thread._row_replication_state.record_index.overall_checksum, 5, 6)
     )
     part, last = (
-        encode_sync_response(mark, RowSyncResponse({}, [], next_bucket)) for next_bucket in (77, 0)
+        encode_sync_response(mark, DatabaseSyncResponse({}, [], next_bucket))
+        for next_bucket in (77, 0)
     )
     for second, received, announces, requests in (
         (100.0, same, True, []),
@@ -207,7 +209,7 @@ def test_timing_of_checksum_announcements_and_requests(context, tmp_path, monkey
     ):
         clock.monotonic = lambda second=second: second
         side.inbox.put((2, received)), side.thread._run_iteration()
-        reported = [(node, decode_row_sync_message(message)[2]) for node, message in side.sent]
+        reported = [(node, decode_database_sync_message(message)[2]) for node, message in side.sent]
         assert [content[0] for node, content in reported if node == 2] == requests, second
         assert len(reported) - len(requests) == announces, second
         for message in (other, last, third, last):  # each peer has its own state
@@ -266,7 +268,7 @@ def test_thread_survives_database_errors(context, tmp_path, lines):
 def test_messages_pass_between_thread_and_process(context):
     changes, context.clusterer_mailbox, eventfd = (
         [],
-        Mailbox.open(4_096),
+        IpcMailbox.open(4_096),
         os.eventfd(0, os.EFD_NONBLOCK),
     )
     between = ProvisioningReplicator(
@@ -723,7 +725,10 @@ def test_conflicting_rows_converge_on_one_winner(context, tmp_path):
         pull(*sides), pull(*sides[::-1])
         assert [scan(side) for side in sides] == [{}, {}]
         assert (
-            len({side.thread._row_replication_state.record_index.root_hash for side in sides}) == 1
+            len(
+                {side.thread._row_replication_state.record_index.overall_checksum for side in sides}
+            )
+            == 1
         )
         one, other = (in_database(side, "SELECT attrs FROM domain") for side in sides)
         assert one == other
@@ -734,8 +739,8 @@ def test_conflicting_rows_converge_on_one_winner(context, tmp_path):
     third = Side(context, tmp_path, 3, "domain")
     assert (scan(third), pull(sides[1], third)) == ({}, {"domain": [["a"]]})
     assert (
-        third.thread._row_replication_state.record_index.root_hash
-        == sides[0].thread._row_replication_state.record_index.root_hash
+        third.thread._row_replication_state.record_index.overall_checksum
+        == sides[0].thread._row_replication_state.record_index.overall_checksum
     )
     write(sides[1], "while it was stopped")
     sides[1] = Side(context, tmp_path, 2, "domain")
@@ -777,9 +782,9 @@ def test_tables_are_scanned_only_when_they_may_have_changed(context, tmp_path, m
             )
         assert scan(side) == {"domain": [[name]]}
     with monkeypatch.context() as patched:
-        patched.setattr(ProvisionedTable, "_checksum_row_range", raise_unavailable)
+        patched.setattr(ReplicatedSqlTable, "_checksum_row_range", raise_unavailable)
         assert scan(side) == {}, "unchanged pages are not checksummed"
-        patched.setattr(ProvisionedTable, "scan_for_changed_records", raise_unavailable)
+        patched.setattr(ReplicatedSqlTable, "scan_for_changed_records", raise_unavailable)
         assert scan(side) == {}, "no scan without a write"
 
 
@@ -787,7 +792,7 @@ def test_undo_after_half_finished_scan_is_detected(context, tmp_path, monkeypatc
     side = Side(context, tmp_path, 1, "domain")
     rows = side.thread._row_replication_state
     in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), scan(side)
-    root = rows.record_index.root_hash
+    root = rows.record_index.overall_checksum
     in_database(side, "UPDATE domain SET attrs = 'new'")
     with monkeypatch.context() as patched:
         patched.setattr(
@@ -798,7 +803,7 @@ def test_undo_after_half_finished_scan_is_detected(context, tmp_path, monkeypatc
         with pytest.raises(DatabaseUnavailable):
             scan(side)
     in_database(side, "UPDATE domain SET attrs = 'old'"), scan(side)
-    assert rows.record_index.root_hash == root
+    assert rows.record_index.overall_checksum == root
 
 
 def test_restored_database_recovers_lost_changes_from_peers(context, tmp_path):

@@ -38,12 +38,12 @@ from proxy.registrar.row_differences import binding_contact_ids
 from proxy.registrar.rows import LocationRow
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.record_loss import last_shutdown_token_and_time
 from proxy.shm.table_ids import (
     CHANGE_LOG_READER_ID_FOR_STORAGE,
     DIALOGS_TABLE_ID,
     LOCATION_TABLE_ID,
 )
+from proxy.shm.table_integrity import read_clean_shutdown_marker
 from proxy.sip.address import Address
 from proxy.storage import schema
 from proxy.storage.queries import (
@@ -52,10 +52,10 @@ from proxy.storage.queries import (
     QueryResultPart,
     QueryStatus,
     StorageQuery,
-    decode_result_part,
+    decode_query_result_chunk,
     encode_storage_query,
 )
-from proxy.storage.status import deletions_written_up_to_version
+from proxy.storage.status import persisted_deletions_watermark
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import in_dialog_request, invite, response
 from tests.support.servers.process_harness import wait_for
@@ -86,7 +86,7 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database
 from workers.storage.database_set import MAX_CHANGE_QUEUEING_DELAY_S
 from workers.storage.location_mirror import LocationSqlMirror
-from workers.storage.mirror import record_version_for_time
+from workers.storage.mirror import unix_time_to_record_version
 from workers.storage.policy_sql import PolicySqlSession
 from workers.storage.policy_sql_pool import PolicySqlJob
 from workers.storage.process import (
@@ -198,7 +198,7 @@ class Storage:
         self.advance()
         messages = [data for *_, data in self.context.tables.inbox(0).pop_batch(9)]
         return [
-            decode_result_part(data[1:])
+            decode_query_result_chunk(data[1:])
             for data in messages
             if data[0] == InternalMessage.STORAGE_RESULT
         ]
@@ -296,14 +296,17 @@ def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage
     storage.call(2), storage.advance(1)
     assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
     stores.mirrored_tables[1].database_rescan_iterator = iter([True])
-    assert [stores.rescan_recovered_databases_step(), stores.rescan_recovered_databases_step()] == [
+    assert [
+        stores.continue_rescan_of_recovered_databases(),
+        stores.continue_rescan_of_recovered_databases(),
+    ] == [
         True,
         False,
     ]
     tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
     assert [
-        last_shutdown_token_and_time(table)[0] > 0 for table in (tables.location, tables.dialogs)
+        read_clean_shutdown_marker(table)[0] > 0 for table in (tables.location, tables.dialogs)
     ] == [
         False,
         True,
@@ -387,10 +390,12 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     storage.register("a")
     assert storage.play(1) == [{"a"}, second]
     assert in_use() == [True, bool(second)]
-    forgotten_before = deletions_written_up_to_version(
+    forgotten_before = persisted_deletions_watermark(
         storage.context.tables.storage_status.read(), LOCATION_TABLE_ID
     )
-    has_all = forgotten_before >= record_version_for_time(started_at - MAX_CHANGE_QUEUEING_DELAY_S)
+    has_all = forgotten_before >= unix_time_to_record_version(
+        started_at - MAX_CHANGE_QUEUEING_DELAY_S
+    )
     assert has_all == bool(second), "an inactive database may still have the removed rows"
     storage.query(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, 0)
     storage.play(1)
@@ -484,7 +489,7 @@ def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
 
     storage.play()
     storage.process.database_set.databases[1].conflict_retry_count = 3
-    storage.process.handle_db_set_command(
+    storage.process.enable_or_disable_database(
         StorageQuery(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, [b"0", b"0", b"0"])
     )
     assert statuses("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
@@ -525,7 +530,7 @@ def test_databases_lost_while_idle_are_shown_as_down(storage, records):
         event.listen(database.engine, "commit", lose_connection)
     for table in storage.process.database_set.mirrored_tables:
         table.start_rescan()
-    storage.process.database_set.rescan_recovered_databases_step()
+    storage.process.database_set.continue_rescan_of_recovered_databases()
     end_call(records, 1), storage.advance(11), storage.advance(1)
     assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
 
@@ -699,7 +704,9 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         for *_, data in context.tables.inbox(0).pop_batch(99)
         if data[0] == InternalMessage.STORAGE_RESULT
     ]
-    assert [decode_result_part(data[1:]).rows[0][0].decode() for data in messages] == [*names]
+    assert [decode_query_result_chunk(data[1:]).rows[0][0].decode() for data in messages] == [
+        *names
+    ]
     assert (
         context.tables.process_table.counter_total(counter_ids.QUERIES_TO_STORAGE_PROCESS),
         user_cache.table.count,
@@ -817,7 +824,7 @@ def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, li
     assert storage.users(column="domain") == domains
     table = storage.context.tables.location
     for key in (b"a@example.com", b"b@example.com"):
-        table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
+        table.commit(key, table.read_with_cas_token(key)[1], None, 0, 0)
     storage.context.tables.storage_status.write(b"")
     storage.end(), storage.begin()
     assert not storage.status["loaded"]
@@ -885,7 +892,7 @@ def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, FieldValues], Q
             parts += [data for *_, data in inbox.pop_batch(99)]
         storage.advance()
         (part,) = (
-            decode_result_part(data[1:])
+            decode_query_result_chunk(data[1:])
             for data in parts
             if data[0] == InternalMessage.STORAGE_RESULT
         )
@@ -965,7 +972,7 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     storage.execute(f"UPDATE location SET {by_opensips}")
     ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, b"alice@example.com")
     (remote,) = decode_bindings(record)
-    assert remote.replication_version == record_version_for_time(remote.modified_at) > 0, (
+    assert remote.replication_version == unix_time_to_record_version(remote.modified_at) > 0, (
         "the version follows last_modified, so that the newer contact is called"
     )
     again = build_register("alice", 5071, 2, domain="example.com")
@@ -1044,9 +1051,9 @@ def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
     write_shutdown_marker([one], 7, [table])
     assert storage.users("sipherd_removed", "id || ' ' || (noted_at > 4e9)") == {"7 1", "9 1"}
     assert (
-        record_version_for_time(now)
+        unix_time_to_record_version(now)
         < consume_shutdown_marker(one, 7, table)
-        <= record_version_for_time(int(time.time()) + 1)
+        <= unix_time_to_record_version(int(time.time()) + 1)
     )
     assert consume_shutdown_marker(one, 7, table) == 0
     write_shutdown_marker([two], 7, [table])
@@ -1055,7 +1062,7 @@ def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
     storage.execute("ALTER TABLE sipherd_removed RENAME record TO other")
     assert consume_shutdown_marker(one, 7, table) == 0
     write_shutdown_marker([two, one], 7, [table])
-    assert last_shutdown_token_and_time(table) == (0, 0)
+    assert read_clean_shutdown_marker(table) == (0, 0)
 
 
 def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
@@ -1142,11 +1149,13 @@ def test_dialog_created_by_opensips_is_adopted(storage):
     call = decode_call(key, payload)
     assert (call.call_id, call.node, call.owner_node) == (b"theirs-1", 7, 7)
     assert (
-        record_version_for_time(now - 60)
+        unix_time_to_record_version(now - 60)
         < call.version
-        <= record_version_for_time(int(time.time()) + 1)
+        <= unix_time_to_record_version(int(time.time()) + 1)
     )
-    assert context.tables.dialog_profiles.counts_by_prefix(b"", now) == [(b"caller\0alice", 1, 0)]
+    assert context.tables.dialog_profiles.dialog_counts_by_key_prefix(b"", now) == [
+        (b"caller\0alice", 1, 0)
+    ]
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -1213,7 +1222,7 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
     context, now, up = storage.context, int(time.time()), DialogState.CONFIRMED_NA
     for number, (name, node, started_at, written) in enumerate(CALLS):
         record = DialogRecord(dialog_key(name.encode(), b"a"), node, 1, number, state=up)
-        record.owner_node, record.version = node, record_version_for_time(now + written)
+        record.owner_node, record.version = node, unix_time_to_record_version(now + written)
         record.created_ms = record.answered_ms = (now + started_at) * 1_000
         record.timeout_at, record.profiles = now + 600, [(b"caller", b"alice")]
         record.flags = FLAG_OPTIONS_PING_CALLER
@@ -1231,7 +1240,7 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
     assert call.state == call.callees[0].state == DialogState.CONFIRMED, (
         "restored as confirmed, because the row may predate the ACK"
     )
-    assert context.tables.dialog_profiles.counts_by_prefix(b"", now) == [
+    assert context.tables.dialog_profiles.dialog_counts_by_key_prefix(b"", now) == [
         (b"caller\0alice", 1 + is_shared, 0)
     ]
     assert storage.users("dialog", "callid") == {"ours", "theirs", "by a wrong clock"}
@@ -1519,7 +1528,7 @@ def test_sync_command_compares_all_bindings(storage):
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
     table = storage.context.tables.location
-    table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
+    table.commit(b"a@example.com", table.read_with_cas_token(b"a@example.com")[1], None, 0, 0)
     storage.execute("DELETE FROM location WHERE username = 'b'")
     flushes = storage.status["flushes"]
     storage.query(QueryKind.COMPARE_TABLE_WITH_DATABASE)
@@ -1551,7 +1560,7 @@ def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
     storage.put(opensips_row(1, 5060)), storage.play()
     table = storage.context.tables.dialogs
     ((key, _),) = table.scan(0, 9)[0]
-    assert table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
+    assert table.commit(key, table.read_with_cas_token(key)[1], None, 0, 0)
     storage.query(QueryKind.SYNC_DIALOGS)
     assert (table.count, storage.users("dialog", "callid")) == (0, set())
 
@@ -1639,10 +1648,10 @@ def test_stripe_notification_covers_current_and_deleted_records(storage):
         n for n in names if not table.hash_key(f"{n}@example.com".encode()) & table.lock_stripe_mask
     )
     storage.register(first)
-    table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
+    table.commit(b"a@example.com", table.read_with_cas_token(b"a@example.com")[1], None, 0, 0)
     storage.process.table_change_reader.skip_to_ring_head()  # the per-key notifications are lost
     for stripe in range(table.lock_stripe_mask + 1):
-        ring.append_change_of_lock_stripe(LOCATION_TABLE_ID, stripe)
+        ring.mark_lock_stripe_dirty(LOCATION_TABLE_ID, stripe)
     assert storage.play(1)[0] == {first}
 
 
@@ -1687,7 +1696,7 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
     for later in (0, longest):
         settled_at = stores.tombstone_purge_cutoff_by_table(now + later)
         results.append([settled_at[str(table)] for table in (LOCATION_TABLE_ID, DIALOGS_TABLE_ID)])
-    cutoff = record_version_for_time(now - MAX_CHANGE_QUEUEING_DELAY_S)
+    cutoff = unix_time_to_record_version(now - MAX_CHANGE_QUEUEING_DELAY_S)
     monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.register("a"), storage.register("b")
     stores.changes_queued_until_unix_time = 0
@@ -1702,13 +1711,13 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
         "not reported as complete while changes remain"
     )
     assert results == [
-        [record_version_for_time(now - 500 - MAX_CHANGE_QUEUEING_DELAY_S), cutoff],
-        [record_version_for_time(now), cutoff],
+        [unix_time_to_record_version(now - 500 - MAX_CHANGE_QUEUEING_DELAY_S), cutoff],
+        [unix_time_to_record_version(now), cutoff],
     ]
     longest = storage.context.config.dialog.default_timeout
     assert stores.tombstone_purge_cutoff_by_table(now + longest)[
         str(DIALOGS_TABLE_ID)
-    ] == record_version_for_time(now)
+    ] == unix_time_to_record_version(now)
 
 
 def test_status_shows_state_of_each_database(storage):
@@ -1730,7 +1739,7 @@ def test_status_shows_state_of_each_database(storage):
     breaker.retry_at = inf
     for again in (b"0", b"1"):
         query = StorageQuery(QueryKind.ENABLE_OR_DISABLE_DATABASE, 0, 0, [b"0", b"1", again])
-        storage.process.handle_db_set_command(query)
+        storage.process.enable_or_disable_database(query)
         results.append(breaker.retry_at)
     assert results == [inf, 0.0], "retried at once only on request"
     breaker.record_success(), storage.process.publish_status()
@@ -1743,7 +1752,7 @@ def test_removal_by_another_node_is_applied_within_a_second(storage, delay):
     storage.register("a"), storage.play(1)
     mirror, now = storage.process.database_set.mirrored_tables[delay], int(time.time())
     tombstone = make_binding_tombstone(phone(b"sip:a@h"), now, 8)
-    tombstone.replication_version = record_version_for_time(now + 2)
+    tombstone.replication_version = unix_time_to_record_version(now + 2)
     removals = [(b"a@example.com", tombstone)]
     mirror.database.run_in_transaction(
         lambda connection: mirror.tombstone_table.write(connection, removals)
@@ -1803,7 +1812,7 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     assert [
         storage.users("sipherd_removed", "id", database=number) for number in (0, 1)
     ] == marked_nodes
-    assert (last_shutdown_token_and_time(context.tables.location)[0] > 0) == leaves
+    assert (read_clean_shutdown_marker(context.tables.location)[0] > 0) == leaves
 
 
 def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
@@ -1820,7 +1829,9 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     monkeypatch.setattr(
         select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep)
     )
-    context.waker_for_table_change_readers = SimpleNamespace(wake=lambda: done.append("wake"))
+    context.waker_for_table_change_readers = SimpleNamespace(
+        wake_readers=lambda: done.append("wake")
+    )
     tables.process_table.release_row(3)  # the last worker
     assert storage.process.serve() == 0
     assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
@@ -1993,6 +2004,6 @@ def test_only_register_locks_rows_and_wildcard_removes_all(storage):
 def test_change_reader_is_given_time_in_milliseconds(storage):
     times = []
     storage.process.table_change_reader = SimpleNamespace(
-        read_changes=lambda _, at: times.append(at) or [], has_missed_changes=0
+        encode_unread_changes=lambda _, at: times.append(at) or [], has_missed_changes=0
     )
     assert (storage.process.queue_table_changes_for_db(1.5), times) == (0, [1_500])

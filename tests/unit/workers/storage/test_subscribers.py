@@ -112,7 +112,10 @@ def test_records_are_listed_in_order_and_named_by_their_whole_key(url: str) -> N
     change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES {rows}")
     lines = setup.list_record_checksums(url, ["uri"])
     assert lines == sorted(lines)
-    full, partial_listing = setup.parse_record_listing(lines), setup.parse_record_listing(lines[1:])
+    full, partial_listing = (
+        setup.parse_db_rows_command_output(lines),
+        setup.parse_db_rows_command_output(lines[1:]),
+    )
     assert setup.diff_record_listings(full, partial_listing) == [
         "uri u example.com 36: only on this node"
     ]

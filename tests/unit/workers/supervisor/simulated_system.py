@@ -10,16 +10,16 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
-from proxy.shm.shards import ShardTable
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.runtime.child import ChildProcessSpec, ExitCode
-from workers.runtime.revision import ConfigRevision, SharedConfigReloadState
+from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
-from workers.supervisor.generations import create_initial_slots
-from workers.supervisor.process import Supervisor, SupervisorStage
+from workers.supervisor.generations import create_initial_process_slots
+from workers.supervisor.process import Supervisor, SupervisorLifecycleStage
 from workers.supervisor.slots import ChildProcessSlot, ProcessExit
 from workers.supervisor.sockets import SocketError
 from workers.supervisor.systemd import SystemdNotifier
@@ -141,13 +141,13 @@ class FakeResources:
             reload_outcome=SharedByteString.create(),
             process_table=self.rows,
             location=SimpleNamespace(count=0, capacity=10, count_aors_and_bindings=lambda: (0, 7)),
-            close=lambda clean: self.closed.append(clean),
+            close=lambda is_clean_shutdown: self.closed.append(is_clean_shutdown),
             worker_table=WorkerTable.create(None),
-            worker_by_call_id_shard=ShardTable.create(None, 2),
+            worker_by_call_id_shard=CallIdToWorkerMap.create(None, 2),
         )
         for index in range(2):
             self.tables.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
-        self.config_reload_state = SharedConfigReloadState()
+        self.config_reload_state = ConfigReloadCoordinator()
         self.policy_bytecode = marshal.dumps("policy")
         self.no_room = False
         self.child_nice_value = 0
@@ -204,7 +204,7 @@ class World:
                 shutdown_grace_s=5.0,
             ),
         ]
-        children = create_initial_slots(specs, self.property.config.listen.udp)
+        children = create_initial_process_slots(specs, self.property.config.listen.udp)
         self.supervisor = Supervisor(children, self.property, self.machine)  # type: ignore[arg-type]
 
     @property
@@ -275,7 +275,7 @@ class System:
         self.scarce: Any = None
 
     @property
-    def stage(self) -> SupervisorStage:
+    def stage(self) -> SupervisorLifecycleStage:
         return self.supervisor.lifecycle_state.stage
 
     def step_children(self) -> None:
@@ -292,10 +292,10 @@ class System:
             else:
                 self.property.up.add(pid)
                 self.property.rows.heartbeats[slot.row] += 1
-                self.property.config_reload_state.report_prepare_result(
+                self.property.config_reload_state.report_readiness_for_revision(
                     slot.row, self.property.config_reload_state.proposed_revision_number, True
                 )
-                if self.stage is SupervisorStage.STOPPING:
+                if self.stage is SupervisorLifecycleStage.STOPPING:
                     self.machine.end(pid, ExitCode.OK)
         self.assert_sockets_are_read()
 
@@ -312,7 +312,7 @@ class System:
         if slot.generation in self.failing:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
-        order, index = self.worker_table.get_command(slot.index), slot.index
+        order, index = self.worker_table.get_supervisor_command(slot.index), slot.index
         self.property.rows.heartbeats[slot.row] += 1
         if slot.pid not in self.mute:
             self.property.up.add(slot.pid)
@@ -320,7 +320,9 @@ class System:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
         reload_state = self.property.config_reload_state
-        reload_state.report_prepare_result(slot.row, reload_state.proposed_revision_number, True)
+        reload_state.report_readiness_for_revision(
+            slot.row, reload_state.proposed_revision_number, True
+        )
         if order is WorkerCommand.EXIT and slot.generation in self.lingering:
             return
         if order is WorkerCommand.EXIT:
@@ -335,19 +337,25 @@ class System:
             self.worker_table.report_phase(
                 index, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live
             )
-        if 0 < self.worker_table.acked_commands_version(index) < self.worker_table.commands_version:
+        if (
+            0
+            < self.worker_table.last_acknowledged_command_number(index)
+            < self.worker_table.latest_command_number
+        ):
             os.eventfd_read(slot.stop_fd)  # fails unless the worker was notified
-        self.worker_table.ack_commands_version(index, self.worker_table.commands_version)
+        self.worker_table.acknowledge_supervisor_commands(
+            index, self.worker_table.latest_command_number
+        )
 
     def assert_sockets_are_read(self) -> None:
         """Assert that a worker is always reading the sockets, except briefly during a handover."""
         reading = any(
-            self.worker_table.get_command(index)
+            self.worker_table.get_supervisor_command(index)
             in {WorkerCommand.SERVE, WorkerCommand.REJECT_NEW_REQUESTS}
             for index in range(MAX_WORKER_SLOTS)
         )
         now = self.machine.clock
-        if reading or self.stage is SupervisorStage.STOPPING:
+        if reading or self.stage is SupervisorLifecycleStage.STOPPING:
             self.unread_since = None
         elif self.unread_since is None:
             self.unread_since = now
@@ -376,5 +384,5 @@ class System:
 
     def kill_random_worker(self, generation: Any) -> None:
         chosen = generation()
-        if chosen is not None and chosen.running_slots:
-            self.machine.end(chosen.running_slots[0].pid, None, signal.SIGKILL)
+        if chosen is not None and chosen.running_workers:
+            self.machine.end(chosen.running_workers[0].pid, None, signal.SIGKILL)

@@ -18,7 +18,7 @@ from tests.unit.workers.supervisor.simulated_system import System
 from workers.runtime.revision import ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
-from workers.supervisor.generations import MAX_DRAINING_GENERATIONS, WorkerGenerations
+from workers.supervisor.generations import MAX_DRAINING_GENERATIONS, RollingWorkerRestart
 from workers.supervisor.process import HEARTBEAT_CHECK_INTERVAL_S
 from workers.supervisor.slots import ChildProcesses, WorkerGenerationState
 
@@ -179,7 +179,7 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
     def reload(*hosts: int) -> list[Any]:
         expected = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
         write = lambda: setattr(system, "verdict", expected)  # noqa: E731
-        observe = lambda: read.append(system.worker_table.listeners_kept_while_draining(2))  # noqa: E731
+        observe = lambda: read.append(system.worker_table.listener_mask_of_draining_worker(2))  # noqa: E731
         return [write, system.send(signal.SIGHUP), *system.passes(2), observe]
 
     read: list[int] = []
@@ -188,7 +188,7 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
 
     def first_ones_end() -> None:
         system.generations.start_generation(
-            "a reload", 1, (Endpoint("127.0.0.8", 5060),), hold_handover=True
+            "a reload", 1, (Endpoint("127.0.0.8", 5060),), wait_for_explicit_handover=True
         )
         system.calls |= {0: 0, 1: 0}
 
@@ -220,7 +220,7 @@ def test_call_at_old_worker_may_ring_until_timer_c(system):
 
 def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
     generations = system.generations
-    generations.start_generation("a reload", 2, (OTHER,), hold_handover=True)
+    generations.start_generation("a reload", 2, (OTHER,), wait_for_explicit_handover=True)
     system.step_children()
     generations.tick(1e6)
     assert generations.is_new_generation_ready, "waiting for the handover does not time out"
@@ -234,7 +234,7 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
         generations.start_generation("a signal", 3, (OTHER,))
         generations.abandon_new_generation("workers failed")
     family = ChildProcesses(system.supervisor.child_process_slots, generations.all_generations)
-    after = WorkerGenerations(system.property, system.machine, family, id)
+    after = RollingWorkerRestart(system.property, system.machine, family, id)
     assert (
         after.target_worker_count,
         after.serving_generation.number,
@@ -292,17 +292,17 @@ def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
     for slot in slots:
         slot.pid = 1_000 + slot.index
         worker_table.report_phase(slot.index, WorkerPhase.EMPTY)
-        worker_table.ack_commands_version(slot.index, worker_table.commands_version)
+        worker_table.acknowledge_supervisor_commands(slot.index, worker_table.latest_command_number)
     assert system.generations.are_all_workers_drained
     assert not worker_table.is_stopping
     system.generations.reject_new_requests(100.0)
     assert worker_table.is_stopping
-    assert [worker_table.get_command(slot.index) for slot in slots] == [
+    assert [worker_table.get_supervisor_command(slot.index) for slot in slots] == [
         WorkerCommand.REJECT_NEW_REQUESTS
     ] * 2
     for slot in slots:
         assert not system.generations.are_all_workers_drained
-        worker_table.ack_commands_version(slot.index, worker_table.commands_version)
+        worker_table.acknowledge_supervisor_commands(slot.index, worker_table.latest_command_number)
     assert system.generations.are_all_workers_drained
     worker_table.report_phase(slots[1].index, WorkerPhase.SERVING)
     assert not system.generations.are_all_workers_drained
@@ -364,7 +364,9 @@ def test_every_pair_of_events_at_every_moment(first):
         )
         assert status == 0, (second, delay_steps, system.property.count_logged)
         assert not system.machine.running, (second, delay_steps)
-        commands = {system.worker_table.get_command(index) for index in range(MAX_WORKER_SLOTS)}
+        commands = {
+            system.worker_table.get_supervisor_command(index) for index in range(MAX_WORKER_SLOTS)
+        }
         assert commands <= {WorkerCommand.NO_WORKER, WorkerCommand.EXIT}, (second, delay_steps)
         system.world.close()
     gc.collect()  # free the shared memory mappings
@@ -446,7 +448,7 @@ def test_new_generation_takes_over_despite_any_single_failure():
             )
             observed.append(
                 (
-                    len(generations.serving_generation.running_slots),
+                    len(generations.serving_generation.running_workers),
                     pids == {*system.machine.running},
                 )
             )

@@ -31,7 +31,7 @@ from workers.runtime.revision import ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade
-from workers.supervisor.process import SupervisorStage
+from workers.supervisor.process import SupervisorLifecycleStage
 from workers.supervisor.slots import ChildProcesses, ChildProcessSlot
 from workers.supervisor.upgrade_state import ServerCommandLine
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
@@ -46,10 +46,10 @@ RECORDED_RESOURCE_METHODS = (
 )
 RECORDED_WORKER_TABLE_METHODS = (
     "init_slot",
-    "reset_phase",
+    "reset_lifecycle_phase",
     "set_command",
-    "set_listeners_kept_while_draining",
-    "increment_commands_version",
+    "set_listeners_of_draining_worker",
+    "increment_command_number",
     "set_stopping",
 )
 COUNTER_NAME_BY_COLUMN = {
@@ -145,7 +145,7 @@ class RecordedSupervisor(System):
         """
         name, *rest = map(format_value, items)
         last = self.iteration_actions[-1].split(" ") if self.iteration_actions else []
-        if name in {"set_command", "init_slot", "set_listeners_kept_while_draining"} and last[
+        if name in {"set_command", "init_slot", "set_listeners_of_draining_worker"} and last[
             :1
         ] + last[2:] == [
             name,
@@ -365,7 +365,7 @@ class RecordedSupervisor(System):
                 "version 2: worker 3 could not start",
             )
         config.workers.model_fields_set = frozenset()
-        recorder.stage = recorder.last_announced_lifecycle_stage = SupervisorStage.RUNNING
+        recorder.stage = recorder.last_announced_lifecycle_stage = SupervisorLifecycleStage.RUNNING
         self.slots.sort(key=lambda slot: slot.role == missing_role)  # new roles come last
         for slot in self.slots:
             slot.was_ever_ready, slot.respawn_at = True, 0.0
@@ -384,7 +384,7 @@ def over(recorder: RecordedSupervisor, *items: object) -> NoReturn:
 def state_of(_: object, family: ChildProcesses, is_reload_requested: bool) -> list[str]:
     """Describe the state that an upgrade hands over, as words for the transcript."""
     running = [
-        [slot.process_title for slot in generation.running_slots]
+        [slot.process_title for slot in generation.running_workers]
         for generation in family.generations
     ]
     return ["with", ", ".join(map(format_value, running)), *["and reload"] * is_reload_requested]

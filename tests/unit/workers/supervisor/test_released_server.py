@@ -29,9 +29,9 @@ from workers.supervisor.upgrade_restore import (
 from workers.supervisor.upgrade_state import build_rollback_state
 from workers.tables import shared_files
 from workers.tables.file_specs import (
-    SharedFileOpenContext,
     SharedFileSpec,
-    make_inherited_table_opener,
+    TableSetupContext,
+    make_reopen_function_for_upgrade,
 )
 from workers.tables.inherited import inherit_tables
 
@@ -75,7 +75,7 @@ def test_upgrade_adopts_all_tables_and_children(running):
         )
         == 3
     )
-    assert tables.process_table.counter_count_in_all_files >= measures.SHM_COLUMNS_FOR_ALL_METRICS
+    assert tables.process_table.counters_per_process >= measures.SHM_COLUMNS_FOR_ALL_METRICS
     roles = {child["role"] for child in running.raw_state["children"]}
     assert {slot.spec.role for slot in family.slots if slot.pid} == roles
 
@@ -114,7 +114,7 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
         "further",
         "further.state",
         create_further_file,
-        make_inherited_table_opener(shared_files.SharedByteString),
+        make_reopen_function_for_upgrade(shared_files.SharedByteString),
     )
     monkeypatch.setattr(shared_files, "SharedTables", WithMore)
     monkeypatch.setattr(
@@ -127,8 +127,7 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     specs = [ChildProcessSpec("further", lambda child: 0), *child_specs(config)]
     resources, family = take_over(running, config, specs)
     assert (
-        resources.tables.process_table.counter_count_in_all_files
-        == measures.SHM_COLUMNS_FOR_ALL_METRICS
+        resources.tables.process_table.counters_per_process == measures.SHM_COLUMNS_FOR_ALL_METRICS
     )
     assert {path.name for path in (running.directory / "new").iterdir()} >= {
         "further.state",
@@ -149,13 +148,11 @@ def test_policy_tables_are_created_by_upgrade_and_inherited(running):
     assert resources.tables.script_tables["notes"].commit(b"notes\0alice", 0, b"away", 2**60, 1)
     now = build_upgrade_state(resources, family, is_reload_pending=False)
     assert "table-notes.table" in now.files
-    again = inherit_tables(
-        now.files, SharedFileOpenContext(running.directory, config, resources.log)
-    )
+    again = inherit_tables(now.files, TableSetupContext(running.directory, config, resources.log))
     assert again.script_tables["notes"].read(b"notes\0alice") == b"away"
 
 
-def create_further_file(opening: SharedFileOpenContext) -> shared_files.SharedByteString:
+def create_further_file(opening: TableSetupContext) -> shared_files.SharedByteString:
     return shared_files.SharedByteString.create(
         opening.delete_old_file_and_get_path("further.state")
     )

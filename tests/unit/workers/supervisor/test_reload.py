@@ -19,8 +19,8 @@ from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import (
     CONFIG_RELOAD_SHM_BYTES,
+    ConfigReloadCoordinator,
     ConfigRevision,
-    SharedConfigReloadState,
 )
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
@@ -338,7 +338,7 @@ def test_any_failure_in_trial_gives_an_exit_status(where, error, status, output,
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", lambda *args: None)
     monkeypatch.setattr(f"workers.supervisor.reload.{where}", failing)
     os.set_blocking(write := os.memfd_create("said"), False)
-    work = partial(validate_config_files, SharedConfigReloadState(), OLD, b"", 0)
+    work = partial(validate_config_files, ConfigReloadCoordinator(), OLD, b"", 0)
     assert (run_validation(work, write), entered) == (status, [True])
     assert os.get_blocking(write), (
         "blocking, so that a trial with much output waits instead of failing"
@@ -476,7 +476,7 @@ def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, lint_
 
 
 def test_oversized_policy_gives_readable_error():
-    reload_state = SharedConfigReloadState()
+    reload_state = ConfigReloadCoordinator()
     spare_bytes = CONFIG_RELOAD_SHM_BYTES - len(ConfigRevision(NEW, b"").to_bytes()) - 100
     with pytest.raises(ConfigError, match="too large"):
         reload_state.store_revision(ConfigRevision(NEW, bytes(spare_bytes)))

@@ -12,7 +12,7 @@ from pathlib import Path
 import orjson
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from proxy.errors import SipherdError
 from proxy.limits.counters import COUNTER_NAMES, LOG_LINES_DROPPED
 from proxy.shm.changes import MAX_RING_READERS
@@ -28,7 +28,7 @@ from workers.settings.reloadable import restart_only_settings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
-from workers.supervisor.generations import create_initial_slots, create_worker_slot
+from workers.supervisor.generations import create_initial_process_slots, create_worker_process_slot
 from workers.supervisor.reload import is_same_policy_bytecode
 from workers.supervisor.resources import LogOutput, SupervisorResources
 from workers.supervisor.slots import ChildProcesses, WorkerGeneration, WorkerGenerationState
@@ -54,7 +54,7 @@ def resources(config: Config, tmp_path: Path) -> Iterator[SupervisorResources]:
     """Yield the resources of a server with three workers, TCP, HTTP lookups and a peer node."""
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     sections["node"]["runtime_dir"] = tmp_path / "run"
-    addresses = [f"127.0.0.1:{free_port()}"]
+    addresses = [f"127.0.0.1:{find_free_port()}"]
     sections["listen"] = {"udp": addresses, "tcp": addresses, "receive_buffer": 65_536}
     sections["cluster"] = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}}
     sections["log"] = {"format": "json", "file": tmp_path / "log", "level": "notice"}
@@ -113,7 +113,7 @@ def assert_context_shares_resources(context, resources) -> None:
 def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, setup_calls):
     resources.child_nice_value = 3
     family, (group,) = (
-        create_initial_slots(SPECS, resources.config.listen.udp),
+        create_initial_process_slots(SPECS, resources.config.listen.udp),
         resources.reuseport_groups_by_endpoint.values(),
     )
     for child_slot in family.slots:
@@ -171,8 +171,8 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
 
 
 def test_streams_process_keeps_its_listeners_and_no_udp_socket(resources, setup_calls):
-    family = create_initial_slots(SPECS, resources.config.listen.udp)
-    resources.open_worker_sockets_and_files([Endpoint("127.0.0.2", free_port())], [3])
+    family = create_initial_process_slots(SPECS, resources.config.listen.udp)
+    resources.open_worker_sockets_and_files([Endpoint("127.0.0.2", find_free_port())], [3])
     events = [
         *resources.inbox_eventfds,
         *resources.eventfds_of_change_readers,
@@ -196,7 +196,7 @@ def test_streams_process_keeps_its_listeners_and_no_udp_socket(resources, setup_
 
 
 def test_closed_stop_fd_is_cleared_even_if_new_one_fails(monkeypatch):
-    slot = create_worker_slot(SPECS[1], 0, 1, 0)
+    slot = create_worker_process_slot(SPECS[1], 0, 1, 0)
     slot.stop_fd = os.eventfd(0)
     monkeypatch.setattr(os, "EFD_NONBLOCK", -1)
     with pytest.raises(OSError, match="Invalid argument"):
@@ -206,10 +206,10 @@ def test_closed_stop_fd_is_cleared_even_if_new_one_fails(monkeypatch):
 
 def test_later_generation_worker_uses_its_number_and_own_addresses(resources, setup_calls):
     (old,), other = (
-        create_initial_slots(SPECS, resources.config.listen.udp).generations,
-        free_port(),
+        create_initial_process_slots(SPECS, resources.config.listen.udp).generations,
+        find_free_port(),
     )
-    slots = [create_worker_slot(SPECS[1], 3 + number, 2, number) for number in range(2)]
+    slots = [create_worker_process_slot(SPECS[1], 3 + number, 2, number) for number in range(2)]
     endpoints = (Endpoint("127.0.0.2", other), Endpoint("127.0.0.3", other))
     new = WorkerGeneration(2, endpoints, slots, WorkerGenerationState.PREPARING)
     resources.open_worker_sockets_and_files(new.endpoints, [3, 4])
@@ -244,7 +244,7 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
 
 def test_kernel_steers_calls_to_owner_for_any_worker_count(resources):
     """This holds on every address, with the Call-ID at the earliest offset that is searched."""
-    endpoints = [*resources.reuseport_groups_by_endpoint, Endpoint("127.0.0.2", free_port())]
+    endpoints = [*resources.reuseport_groups_by_endpoint, Endpoint("127.0.0.2", find_free_port())]
     messages = [message_with(call_id).replace(b"a@b", b"b") for call_id in "abcdefgh"]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as phone:
         for workers in (3, 2, 4):
@@ -278,7 +278,7 @@ def test_socket_failure_for_more_workers_gives_readable_error(resources, tmp_pat
 
 
 def test_child_logs_through_supervisor_with_own_name_and_level(resources, tmp_path):
-    slot, output = create_worker_slot(SPECS[1], 4, 2, 0), resources.log_output
+    slot, output = create_worker_process_slot(SPECS[1], 4, 2, 0), resources.log_output
     assert output.log_levels.get_level(slot.row) == LEVEL_NUMBER_BY_NAME["notice"]
     (
         output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 0),
@@ -295,7 +295,7 @@ def test_child_logs_through_supervisor_with_own_name_and_level(resources, tmp_pa
 
 def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path):
     """The server has only UDP, on a socket that the service manager has kept."""
-    listen = ListenSettings(udp=(Endpoint("127.0.0.1", free_port()),))
+    listen = ListenSettings(udp=(Endpoint("127.0.0.1", find_free_port()),))
     config = config.model_copy(update={"listen": listen})
     stored_group, manager = open_socket_group(listen.udp[0], 1, 65_536, []), SystemdNotifier()
     resources = SupervisorResources.open(
@@ -312,7 +312,7 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
         manager,
     )
     state = build_upgrade_state(
-        resources, create_initial_slots(SPECS, listen.udp), is_reload_pending=True
+        resources, create_initial_process_slots(SPECS, listen.udp), is_reload_pending=True
     )
     adopted = adopt_inherited_resources(config, state, SystemdNotifier(), tmp_path)
     assert [
@@ -346,8 +346,11 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
 
 
 def test_upgrade_state_preserves_generations_and_children(resources):
-    first = create_initial_slots(SPECS, resources.config.listen.udp)
-    (old,), slots = first.generations, [create_worker_slot(SPECS[1], 5 + n, 4, n) for n in range(2)]
+    first = create_initial_process_slots(SPECS, resources.config.listen.udp)
+    (old,), slots = (
+        first.generations,
+        [create_worker_process_slot(SPECS[1], 5 + n, 4, n) for n in range(2)],
+    )
     old.state, old.deadline, old.version = WorkerGenerationState.STOPPING_MESSAGE_DELIVERY, 99.5, 7
     endpoints = (Endpoint("127.0.0.3", 5070), Endpoint("127.0.0.2", 5060))
     new = WorkerGeneration(4, endpoints, slots, WorkerGenerationState.SERVING)
@@ -389,15 +392,15 @@ def assert_same_inherited_resources(adopted, resources) -> None:
 
 
 def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
-    family = create_initial_slots(SPECS, resources.config.listen.udp)
+    family = create_initial_process_slots(SPECS, resources.config.listen.udp)
     resources.child_nice_value, resources.policy_bytecode = 3, b"of this program"
     resources.live_upgrade_history.symlink_free_start_command = (
         resources.live_upgrade_history.start_command.model_copy(update={"path": "/opt/1"})
     )
-    resources.config_reload_state.propose_new_config()
+    resources.config_reload_state.ask_processes_to_prepare()
     resources.config_reload_state.commit_or_abort_reload(should_commit=True)
     resources.config_reload_state.set_active_revision(family.slots[1].row, 1)
-    resources.open_worker_sockets_and_files([Endpoint("127.0.0.2", free_port())], [3])
+    resources.open_worker_sockets_and_files([Endpoint("127.0.0.2", find_free_port())], [3])
     resources.lookups_mailbox.put(b"a query"), resources.clusterer_mailbox.put(b"an order")
     state = build_upgrade_state(resources, family, is_reload_pending=False)
     assert state.command == resources.live_upgrade_history.start_command

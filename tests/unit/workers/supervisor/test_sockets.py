@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from loadtests.machine.ports import free_port as free_tcp_port
+from loadtests.machine.ports import find_free_port as free_tcp_port
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
 from proxy.limits import measures
 from proxy.limits.counters import OVERLOAD_EPISODES, SHED_BY_KERNEL_FILTER
@@ -99,10 +99,10 @@ CALL_IDS = (
 
 def test_narrowing_group_keeps_bound_sockets(group):
     for _ in range(2):
-        group.add_sockets_until_count(5)
+        group.ensure_socket_count(5)
         group.close_unbound_sockets()
         assert len(group.fds) == 3
-    group.add_sockets_until_count(5)
+    group.ensure_socket_count(5)
     group.bind()
     group.close_unbound_sockets()
     assert len(group.fds) == 5
@@ -208,7 +208,9 @@ LOOKALIKES = (
 @pytest.mark.parametrize("reach", CALL_ID_SEARCH_LIMITS_TO_TRY)
 def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
     bpf.attach_bpf_program(
-        group.fds[0], bpf.SO_ATTACH_REUSEPORT_CBPF, steering.build_steering_program(3, reach)
+        group.fds[0],
+        bpf.SO_ATTACH_REUSEPORT_CBPF,
+        steering.build_bpf_program_to_select_worker(3, reach),
     )
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
@@ -254,7 +256,7 @@ def test_shorter_bpf_program_is_tried_after_enomem(group, errors, expected, monk
     monkeypatch.setattr(bpf, "attach_bpf_program", attach_program)
     attach_call_id_steering([group], 3, log)
     assert tried == [
-        steering.build_steering_program(3, limit)
+        steering.build_bpf_program_to_select_worker(3, limit)
         for limit in CALL_ID_SEARCH_LIMITS_TO_TRY[: 1 + (ENOMEM in errors)]
     ]
     assert [event[2] for event in log.events] == [
@@ -268,13 +270,13 @@ def test_steering_works_with_small_optmem_max():
 import socket
 from pathlib import Path
 from workers.system import bpf
-from {steering.__name__} import CALL_ID_SEARCH_LIMITS_TO_TRY, build_steering_program
+from {steering.__name__} import CALL_ID_SEARCH_LIMITS_TO_TRY, build_bpf_program_to_select_worker
 Path("/proc/sys/net/core/optmem_max").write_text("20480")
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     ours.bind(("127.0.0.1", 0))
     bpf.attach_bpf_program(ours.fileno(), bpf.SO_ATTACH_REUSEPORT_CBPF,
-        build_steering_program(16, CALL_ID_SEARCH_LIMITS_TO_TRY[-1]))
+        build_bpf_program_to_select_worker(16, CALL_ID_SEARCH_LIMITS_TO_TRY[-1]))
 """
     run_in_network_namespace(script)
 

@@ -14,7 +14,7 @@ from tests.unit.workers.supervisor.simulated_system import System, World
 from workers.runtime.child import ChildProcessSpec, ExitCode
 from workers.runtime.log_levels import FIRST_WORKER_PROCESS_TABLE_ROW as FIRST_ROW
 from workers.supervisor import signals
-from workers.supervisor.generations import create_initial_slots
+from workers.supervisor.generations import create_initial_process_slots
 from workers.supervisor.process import (
     LOG_FLUSH_INTERVAL_S,
     MAX_FAILED_LOOP_ITERATIONS,
@@ -49,7 +49,7 @@ def test_awaited_children_are_forked_before_workers_and_others_after(world):
         ChildProcessSpec("worker", int, reads_sip_udp_sockets=True),
         ChildProcessSpec("storage", int, starts_before_workers=True),
     ]
-    children = create_initial_slots(specs, ())
+    children = create_initial_process_slots(specs, ())
     world.supervisor = Supervisor(children, world.property, world.machine)
     world.supervisor._spawn_all()
     forked = [

@@ -24,11 +24,14 @@ from workers.supervisor import upgrade_state
 from workers.supervisor.slots import ProcessExit
 from workers.supervisor.upgrade import parse_dry_run_result
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
-from workers.supervisor.upgrade_restore import adopt_inherited_children, build_rollback_target
+from workers.supervisor.upgrade_restore import (
+    adopt_inherited_children,
+    capture_state_for_rollback,
+)
 from workers.supervisor.upgrade_state import (
     LiveUpgradeHistory,
     PreviousServerVersion,
-    SavedChild,
+    SavedChildProcessState,
     SavedWorkerGeneration,
     ServerCommandLine,
     UpgradeState,
@@ -43,11 +46,11 @@ def command(version: str = "1") -> ServerCommandLine:
     )
 
 
-def saved_child(row: int, **values: Any) -> SavedChild:
+def saved_child(row: int, **values: Any) -> SavedChildProcessState:
     defaults = {"role": "control", "index": 0, "row": row, "image": 1, "generation": 0, "number": 0}
     defaults |= {"leaving": False, "pid": 100 + row, "stop_fd": -1, "ever_up": True}
     defaults |= {"started_at": 1.0, "up_at": 2.0, "heartbeat_at": 3.0, "respawn_at": None}
-    return SavedChild(**{**defaults, "failures": (1.5,), **values})
+    return SavedChildProcessState(**{**defaults, "failures": (1.5,), **values})
 
 
 def build_state(**values: Any) -> UpgradeState:
@@ -170,7 +173,7 @@ def test_program_record_contains_its_configuration_revision():
         live_upgrade_history=lineage,
         config_reload_state=reload_state,
     )
-    image = build_rollback_target(resources)
+    image = capture_state_for_rollback(resources)
     assert (image.program_number, image.command, image.config_reload_state_fd) == (
         3,
         command("3"),

@@ -125,7 +125,7 @@ def test_interrupted_dump_is_requested_again():
     assert not table.has_netlink_dump_failed
     assert not table.feed_netlink_datagram(message(module.NLMSG_ERROR, bytes(4), 3))
     assert table.has_netlink_dump_failed
-    assert not table.has_all_addresses
+    assert not table.is_initial_netlink_dump_complete
     table.start_netlink_dump()
     assert table.feed_netlink_datagram(
         message(module.NLMSG_DONE, bytes(4), 4) + message(module.RTM_NEWLINK, b"", 4)
@@ -139,7 +139,7 @@ def test_the_end_of_an_older_dump_is_not_the_end_of_this_one():
     table.start_netlink_dump()
     table.start_netlink_dump()
     assert not table.feed_netlink_datagram(message(module.NLMSG_DONE, bytes(4), 1))
-    assert not table.has_all_addresses
+    assert not table.is_initial_netlink_dump_complete
 
 
 def test_message_or_attribute_may_have_empty_payload():
@@ -187,7 +187,7 @@ def on_loopback() -> Iterator[None]:
 
 def test_watch_follows_real_kernel_addresses(watch, on_loopback):
     watch.read_pending_messages()
-    assert watch.table.has_all_addresses
+    assert watch.table.is_initial_netlink_dump_complete
     assert watch.table.has_address(ipaddress.ip_address("127.0.0.1"))
     assert watch.table.has_address(LO_VIP)
     ip("address", "del", f"{LO_VIP}/32", "dev", "lo")
@@ -211,7 +211,7 @@ def test_socket_overflow_triggers_new_dump(watch, on_loopback, monkeypatch):
     monkeypatch.setattr(watch.table, "start_netlink_dump", lambda: dumps.append(begin()))
     watch.read_pending_messages()
     assert dumps
-    assert watch.table.has_all_addresses
+    assert watch.table.is_initial_netlink_dump_complete
     assert watch.table.has_address(LO_VIP)
 
 

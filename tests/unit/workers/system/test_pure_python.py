@@ -11,14 +11,14 @@ from workers.system import pure_python
 from workers.system.pure_python import (
     PURE_PYTHON_ENV_VAR,
     SOURCE_ROOT_DIRECTORY,
-    SourceOnlyFinder,
+    PurePythonImportFinder,
     select_compiled_or_source,
     unset_pure_python_env_var,
 )
 
 
 def test_finder_finds_only_project_source_modules():
-    find = SourceOnlyFinder().find_spec
+    find = PurePythonImportFinder().find_spec
     for name in ("proxy/sip/message", "workers/system/wakeups"):
         assert find(name.replace("/", "."), None).origin == f"{SOURCE_ROOT_DIRECTORY / name}.py"
     others = ("workers.streams.socket_calls", "workers.udp", "tests.support.recorded")
@@ -31,6 +31,9 @@ def test_plain_sources_are_used_only_until_all_is_compiled(is_compiled, monkeypa
     monkeypatch.setattr(sys, "meta_path", [None])
     monkeypatch.setenv(PURE_PYTHON_ENV_VAR, "1")
     select_compiled_or_source(), unset_pure_python_env_var()
-    observed = isinstance(sys.meta_path[0], SourceOnlyFinder), PURE_PYTHON_ENV_VAR in os.environ
+    observed = (
+        isinstance(sys.meta_path[0], PurePythonImportFinder),
+        PURE_PYTHON_ENV_VAR in os.environ,
+    )
     monkeypatch.undo()
     assert observed == (not is_compiled, not is_compiled)

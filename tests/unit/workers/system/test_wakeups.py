@@ -8,14 +8,14 @@ import pytest
 
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.shm.changes import TableChangeRing
-from proxy.shm.inbox import Inbox
+from proxy.shm.changes import ChangeLogRingBuffer
+from proxy.shm.inbox import InterProcessQueue
 from tests.support.workers.child_fixtures import is_readable
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.system.wakeups import (
-    ChangeReaderWaker,
+    ChangeLogNotifier,
     EventfdWakeupListener,
     signal_eventfd,
     wake_inbox_owners,
@@ -47,18 +47,18 @@ def test_signalling_saturated_eventfd_is_harmless():
 
 
 def test_change_in_any_table_wakes_sleeping_readers():
-    ring = TableChangeRing.create(None, 64)
+    ring = ChangeLogRingBuffer.create(None, 64)
     eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(3)]
-    readers = ChangeReaderWaker(ring, eventfds)
+    readers = ChangeLogNotifier(ring, eventfds)
     assert ring.request_reader_wakeup(1, ring.head_position)
     assert ring.request_reader_wakeup(2, ring.head_position)
-    readers.wake()
+    readers.wake_readers()
     assert not is_readable(eventfds[1])
     ring.append_change(6, b"key")
-    readers.wake()
+    readers.wake_readers()
     assert [is_readable(eventfd) for eventfd in eventfds] == [False, True, True]
     os.eventfd_read(eventfds[1])
-    readers.wake()
+    readers.wake_readers()
     assert not is_readable(eventfds[1])
 
 
@@ -110,7 +110,9 @@ def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(context, has_complete_fee
         return 3_600_000
 
     iterations = []
-    monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600 if has_complete_feed else 0.03)
+    monkeypatch.setattr(
+        ChildProcessContext, "max_idle_between_heartbeats_s", 3_600 if has_complete_feed else 0.03
+    )
     context.stop_fd, context.supervisor_liveness_fd, wakeup_fd = fds = [
         os.eventfd(0) for _ in range(3)
     ]
@@ -122,8 +124,8 @@ def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(context, has_complete_fee
 
 def test_an_owner_is_woken_once_for_each_sleep():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
-    mailbox = Mailbox(Inbox.create(None, 4_096), eventfd)
-    other = Inbox.create(None, 4_096)
+    mailbox = IpcMailbox(InterProcessQueue.create(None, 4_096), eventfd)
+    other = InterProcessQueue.create(None, 4_096)
     assert (mailbox.prepare_to_sleep(), other.request_wakeup()) == (True, True)
     wake_inbox_owners(sleepers := {1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
     assert (os.eventfd_read(eventfd), sleepers) == (2, {})

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from proxy.registrar.binding import Binding, encode_bindings
 from workers.settings.sections import Config
-from workers.tables.file_specs import SharedFileOpenContext
+from workers.tables.file_specs import TableSetupContext
 from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.shared_files import open_shared_tables
-from workers.tables.streams import MAX_STREAMS_PROCESSES, SharedStreamTransportResources
+from workers.tables.streams import MAX_STREAMS_PROCESSES, StreamListenersAndQueues
 
 
 def with_all(config: Config, **sections: Any) -> Config:
@@ -31,7 +31,7 @@ def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log,
             tables.flood_sources.seed,
         }
         assert not (tmp_path / "processes-2.table").exists()
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
     assert len(seeds) == 6
 
 
@@ -41,10 +41,9 @@ def test_upgrade_inherits_inbox_of_every_worker(config, log, tmp_path):
     tables.inbox(2).push(0, b"", 0, b"late")
     fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
     assert (
-        inherit_tables(fds, SharedFileOpenContext(tmp_path, config, log)).inbox(2).pop_next()
-        == b"late"
+        inherit_tables(fds, TableSetupContext(tmp_path, config, log)).inbox(2).pop_next() == b"late"
     )
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_synced_state_is_per_cluster(config, log):
@@ -53,7 +52,7 @@ def test_synced_state_is_per_cluster(config, log):
     tables = open_shared_tables(with_all(config, cluster=first | {"further": [second]}), log)
     tables.cluster_state.set_synced(5, True)
     assert [tables.cluster_state.is_synced(cluster_id) for cluster_id in (1, 5)] == [False, True]
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_capacity_change_outcome_is_logged(config, log, lines):
@@ -63,7 +62,7 @@ def test_capacity_change_outcome_is_logged(config, log, lines):
             tables.location.commit(
                 b"%d" % number, 0, encode_bindings([Binding(b"sip:a@b")]), 2**31, 1
             )
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
     not_resized, resized = (
         line for line in lines if "table not resized" in line or "table resized" in line
     )
@@ -72,9 +71,9 @@ def test_capacity_change_outcome_is_logged(config, log, lines):
 
 
 def test_every_stream_listener_is_handed_over_and_closed(config):
-    hosts = [f"127.0.0.{number}:{free_port()}" for number in (1, 2)]
+    hosts = [f"127.0.0.{number}:{find_free_port()}" for number in (1, 2)]
     config = with_all(config, listen={"tcp": hosts})
-    streams = SharedStreamTransportResources.open(config)
+    streams = StreamListenersAndQueues.open(config)
     assert (
         len(streams.outgoing_message_queues)
         == len(streams.flow_tables.tables)
@@ -87,7 +86,7 @@ def test_every_stream_listener_is_handed_over_and_closed(config):
     eventfds = tuple(mailbox.eventfd for mailbox in streams.outgoing_message_queues)
     for stream_tables in (
         streams,
-        SharedStreamTransportResources.from_descriptors(
+        StreamListenersAndQueues.from_descriptors(
             config, sockets, streams.file_descriptors(), eventfds
         ),
     ):

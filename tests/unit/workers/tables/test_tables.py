@@ -13,21 +13,21 @@ from uuid import UUID
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode_dialog_record as encode_dialog
-from proxy.dialog.record import dialog_counter_increment
+from proxy.dialog.record import packed_early_and_active_count
 from proxy.dialog.states import DialogState
 from proxy.errors import ShmError, ShmUnavailable
 from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
 from proxy.registrar.binding import Binding, encode_bindings
-from proxy.script_tables.table import ScriptTable, ScriptTableContext
+from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm import table_ids
-from proxy.shm.change_reader import ChangeReader
-from proxy.shm.inbox import Inbox
+from proxy.shm.change_reader import TableChangeLogReader
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_TOO_OLD
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.record_loss import no_records_lost_since_ms
+from proxy.shm.table_integrity import table_intact_since_ms
 from proxy.versions.hlc import HybridClock
 from workers.settings.cluster import ClusterSettings
 from workers.settings.phones import LocationSettings
@@ -35,9 +35,9 @@ from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.system.clocks import wall_ms
 from workers.tables import runtime_dir as module
-from workers.tables.file_specs import SharedFileOpenContext
+from workers.tables.file_specs import TableSetupContext
 from workers.tables.inherited import inherit_tables, mapped_files
-from workers.tables.location import SHARED_FILE_SPECS, create_private_location_table
+from workers.tables.location import SHARED_FILE_SPECS, create_process_local_location_table
 from workers.tables.persistent import quarantine_file
 from workers.tables.runtime_dir import (
     LOCK_FILE,
@@ -52,7 +52,7 @@ from workers.tables.shared_files import (
     HISTORY_EVENT_QUEUE_FILE,
     open_shared_tables,
 )
-from workers.tables.streams import SharedStreamTransportResources
+from workers.tables.streams import StreamListenersAndQueues
 
 
 def record(contact: bytes) -> bytes:
@@ -62,8 +62,8 @@ def record(contact: bytes) -> bytes:
 def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_path):
     for name in ("sources.table", "cluster.state", "worker-1.private"):
         (tmp_path / name).write_text("of the last start")
-    open_shared_tables(config, log).close(clean=True)
-    create_private_location_table(config, "worker-1").close(clean=True)
+    open_shared_tables(config, log).close(is_clean_shutdown=True)
+    create_process_local_location_table(config, "worker-1").close(is_clean_shutdown=True)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "changes.ring",
         "destinations.table",
@@ -94,32 +94,32 @@ def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_pa
 def test_records_survive_restart(config, log, lines):
     tables = open_shared_tables(config, log)
     tables.location.commit(b"a@x", 0, record(b"sip:a@b"), 99, 2)
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
     again = open_shared_tables(config, log)
-    assert again.location.read_with_commit_stamp(b"a@x")[0] == record(b"sip:a@b")
-    assert no_records_lost_since_ms(again.location) > 0
+    assert again.location.read_with_cas_token(b"a@x")[0] == record(b"sip:a@b")
+    assert table_intact_since_ms(again.location) > 0
     assert "table attached" in lines[-1]
     assert "was_clean=True" in lines[-1]
-    again.close(clean=True)
+    again.close(is_clean_shutdown=True)
 
 
 def test_records_are_migrated_when_capacity_changes(config, log, tmp_path):
     tables = open_shared_tables(config, log)
     for number in range(300):
         tables.location.commit(b"u%d@x" % number, 0, record(b"sip:a@b"), 99 + number, 2)
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
     (tmp_path / "location.table.new").write_text("left by a killed server")
     larger = config.model_copy(update={"location": LocationSettings(capacity=5_000)})
     again = open_shared_tables(larger, log)
     table = again.location
-    assert (table.capacity, table.count, table.statistics_total) == (5_000, 300, 600)
+    assert (table.capacity, table.count, table.total_item_count) == (5_000, 300, 600)
     assert again.location.expires_at(b"u7@x") == 106
-    again.close(clean=True)
+    again.close(is_clean_shutdown=True)
     for expected, capacity in ((299, 5_000), (300, 300)):
         smaller = config.model_copy(update={"location": LocationSettings(capacity=expected)})
         reopened = open_shared_tables(smaller, log)
         assert (reopened.location.capacity, reopened.location.count) == (capacity, 300)
-        reopened.close(clean=True)
+        reopened.close(is_clean_shutdown=True)
 
 
 def test_capacity_is_kept_if_records_do_not_fit_smaller_table(config, log, lines, tmp_path):
@@ -130,7 +130,7 @@ def test_capacity_is_kept_if_records_do_not_fit_smaller_table(config, log, lines
         for number in range(tables.location.count, 500):
             tables.location.commit(b"u%d@x" % number, 0, large, 99, 2)
         assert (tables.location.capacity, tables.location.count) == (30_000, 500)
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
     assert sum("table not resized" in line and "want=500" in line for line in lines) == 1
     assert not (tmp_path / "location.table.new").exists()
 
@@ -142,13 +142,15 @@ def test_removed_policy_entries_stay_uncounted_after_resize(config, log):
         tables = open_shared_tables(Config.model_validate({**sections, **settings}), log)
         records = tables.script_tables["notes"]
         if not records.count:
-            writer = ScriptTableContext(1, HybridClock(), wall_ms, tables.process_table.counters(0))
+            writer = KeyValueTableContext(
+                1, HybridClock(), wall_ms, tables.process_table.counters(0)
+            )
             notes = ScriptTable("notes", records, 60, writer)
             for name in ("alice", "bob"):
                 notes.set(name, b"away")
             notes.remove("bob")
-        assert (records.capacity, records.count, records.statistics_total) == (capacity, 2, 1)
-        tables.close(clean=True)
+        assert (records.capacity, records.count, records.total_item_count) == (capacity, 2, 1)
+        tables.close(is_clean_shutdown=True)
 
 
 def test_dialog_gauges_are_preserved_by_resize(config, log):
@@ -161,24 +163,24 @@ def test_dialog_gauges_are_preserved_by_resize(config, log):
                 key=b"%d\0a" % number, node=7, dialog_id_serial_number=number, state=state
             )
             tables.dialogs.commit(
-                call.key, 0, encode_dialog(call), 2**31, dialog_counter_increment(state)
+                call.key, 0, encode_dialog(call), 2**31, packed_early_and_active_count(state)
             )
         assert (tables.dialogs.capacity, tables.dialogs.count_early_and_active()) == (
             capacity,
             (1, 2),
         )
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
 
 
 def test_profiles_without_values_have_room_for_all_calls_too(config, log):
     dialog = DialogSettings(enabled=True, capacity=5_000, profiles_no_value=("a", "b", "c"))
     tables = open_shared_tables(config.model_copy(update={"dialog": dialog}), log)
     assert tables.dialog_profiles.member_slot_count >= 40_000
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_table_records_unclean_shutdown(config, log):
-    open_shared_tables(config, log).close(clean=False)
+    open_shared_tables(config, log).close(is_clean_shutdown=False)
     tables = open_shared_tables(config, log)
     assert (
         tables.location.crash_recovery_result.was_clean,
@@ -186,7 +188,7 @@ def test_table_records_unclean_shutdown(config, log):
     ) == (False, True)
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     assert read_boot_id() == UUID(boot_id).bytes
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_each_table_reports_changes_under_its_id(config, log):
@@ -204,11 +206,11 @@ def test_each_table_reports_changes_under_its_id(config, log):
         table_ids.STORED_REQUESTS_TABLE_ID: tables.requests_awaiting_phones,
         table_ids.SCRIPT_TABLES_TABLE_ID: tables.script_tables["notes"],
     }
-    reader = ChangeReader(tables.change_ring)
+    reader = TableChangeLogReader(tables.change_ring)
     for table in table_by_id.values():
         table.commit(b"key", 0, b"record", 99, 1)
-    assert [change.table for change in reader.read_changes(9, 0)] == [*table_by_id]
-    tables.close(clean=True)
+    assert [change.table for change in reader.encode_unread_changes(9, 0)] == [*table_by_id]
+    tables.close(is_clean_shutdown=True)
 
 
 @pytest.mark.parametrize(
@@ -220,7 +222,7 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
     settings = {"control": {"history_hours": hours}, "webhook": {"url": url}}
     config = Config.model_validate({**sections, **settings})
     # left by a version with a smaller ring
-    Inbox.create(str(tmp_path / HISTORY_EVENT_QUEUE_FILE), 4_096).arena.close()
+    InterProcessQueue.create(str(tmp_path / HISTORY_EVENT_QUEUE_FILE), 4_096).arena.close()
     for is_fresh_start in (True, False):
         tables = open_shared_tables(config, log)
         assert (tables.history_event_inbox is not None) == is_kept
@@ -231,7 +233,7 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
             )
             tables.history_event_inbox.push(0, b"", 0, b"event")
             tables.history_event_inbox.arena.close()
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
 
 
 def test_reused_worker_position_starts_empty(config, log, tmp_path):
@@ -244,7 +246,7 @@ def test_reused_worker_position_starts_empty(config, log, tmp_path):
     tables.prepare_worker_slot(0, tmp_path, 4_096)
     assert tables.inbox(0).is_empty
     assert not tables.calls_of_draining_workers[0].contains_call(7)
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_path):
@@ -266,10 +268,10 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     earlier = []
     for number in (1, 2):
         earlier.append(tables)
-        tables = inherit_tables(fds, SharedFileOpenContext(tmp_path, config, log))
+        tables = inherit_tables(fds, TableSetupContext(tmp_path, config, log))
         tables.process_table.counters(3).add(SHM_COLUMNS_FOR_ALL_METRICS - 1)
         assert (
-            tables.process_table.counter_count_in_all_files,
+            tables.process_table.counters_per_process,
             tables.process_table.counter_total(SHM_COLUMNS_FOR_ALL_METRICS - 1),
         ) == (
             SHM_COLUMNS_FOR_ALL_METRICS,
@@ -284,17 +286,19 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     assert (tables.script_tables["notes"].read(b"key"), tables.inboxes[2]) == (b"record", None)
     with pytest.raises(ShmError, match="is not a location file: restart the server instead"):
         inherit_tables(
-            {"location.table": fds["shards.table"]}, SharedFileOpenContext(tmp_path, config, log)
+            {"location.table": fds["shards.table"]}, TableSetupContext(tmp_path, config, log)
         )
 
 
 def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
-    assert SharedStreamTransportResources.open(config) is None
+    assert StreamListenersAndQueues.open(config) is None
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    config = Config.model_validate({**sections, "listen": {"tcp": [f"127.0.0.1:{free_port()}"]}})
+    config = Config.model_validate(
+        {**sections, "listen": {"tcp": [f"127.0.0.1:{find_free_port()}"]}}
+    )
     numbers = set()
     for _ in range(2):
-        streams = SharedStreamTransportResources.open(config)
+        streams = StreamListenersAndQueues.open(config)
         assert streams is not None
         numbers |= {
             table.add_connection(0, 0, 0, False, 0, b"") for table in streams.flow_tables.tables
@@ -302,7 +306,7 @@ def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
         sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
         eventfds = tuple(mailbox.eventfd for mailbox in streams.outgoing_message_queues)
         streams.outgoing_message_queues[-1].put(b"late")
-        upgraded = SharedStreamTransportResources.from_descriptors(
+        upgraded = StreamListenersAndQueues.from_descriptors(
             config, sockets, streams.file_descriptors(), eventfds
         )
         assert upgraded.listen_addresses == streams.listen_addresses
@@ -319,8 +323,8 @@ def test_dialog_ids_differ_between_starts(config, log):
     config = config.model_copy(update={"dialog": DialogSettings(enabled=True, capacity=100)})
     for start in range(2):
         tables = open_shared_tables(config, log)
-        assert tables.dialogs.dialog_id_epoch() >= started_at + start
-        tables.close(clean=True)
+        assert tables.dialogs.dialog_id_generator_seed() >= started_at + start
+        tables.close(is_clean_shutdown=True)
 
 
 def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
@@ -344,9 +348,9 @@ def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
         assert tables.dialogs.commit(key, 0, encode_dialog(record), 2**31, 0)
     for number in range(50):
         assert tables.dialogs.commit(b"damaged%d" % number, 0, b"", 2**31, 0)
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
     again = open_shared_tables(config, log)
-    assert sorted(again.dialog_profiles.counts_by_prefix(b"", 0)) == [
+    assert sorted(again.dialog_profiles.dialog_counts_by_key_prefix(b"", 0)) == [
         (b"all\0", 2, 0),
         (b"trunk\0a", 2, 0),
     ]
@@ -354,7 +358,7 @@ def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
         again.dialogs.hash_key(b"call%d\0a" % number) for number in (0, 1)
     )
     assert sum("dialog profiles rebuilt members=4" in line for line in lines) == 1
-    again.close(clean=True)
+    again.close(is_clean_shutdown=True)
 
 
 @pytest.mark.parametrize(
@@ -378,7 +382,7 @@ def test_profiles_have_room_for_all_calls(config, log, contents, groups, members
         assert members <= tables.dialog_profiles.member_slot_count < 2 * members
         for number in range(101):
             tables.dialogs.commit(b"%d" % number, 0, b"", 2**31, 0)
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
 
 
 @pytest.mark.parametrize(("before", "now"), [(100, 1_000), (1_000, 100)])
@@ -395,7 +399,7 @@ def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, 
         assert tables.domain_and_address_rows.max_list_bytes >= 64 * max(before, capacity), (
             "a larger file is kept with its rows"
         )
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
 
 
 def test_nonce_older_than_new_table_file_is_rejected(config, log):
@@ -406,7 +410,7 @@ def test_nonce_older_than_new_table_file_is_rejected(config, log):
     now_ms = wall_ms() + 1
     used = [tables.nonces.record_use(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
     assert used == [NONCE_TOO_OLD, NONCE_ACCEPTED]
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_new_table_gets_random_hash_seed(config, log, tmp_path):
@@ -414,7 +418,7 @@ def test_new_table_gets_random_hash_seed(config, log, tmp_path):
     for _ in range(3):
         tables = open_shared_tables(config, log)
         values.add(tables.location.hash_key(b"a@x"))
-        tables.close(clean=True)
+        tables.close(is_clean_shutdown=True)
         (tmp_path / "location.table").unlink()
     assert len(values) > 1
 
@@ -426,24 +430,24 @@ def test_corrupt_table_file_is_renamed(config, log, lines, tmp_path):
     assert (tmp_path / "location.table.bad-1").exists()
     assert "table file refused" in lines[-1]
     assert f'is not a sipherd shared file" kept_as={tmp_path}/location.table.bad-1' in lines[-1]
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
 
 
 def test_file_is_not_renamed_on_temporary_os_error(config, log, tmp_path):
     tables = open_shared_tables(config, log)
     tables.location.commit(b"a@x", 0, record(b"sip:a@b"), 99, 2)
-    tables.close(clean=True)
+    tables.close(is_clean_shutdown=True)
     (location, *_) = SHARED_FILE_SPECS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1, hard))
     try:
         with pytest.raises(ShmUnavailable, match="cannot be mapped: Too many open"):
-            location.startup_opener(SharedFileOpenContext(tmp_path, config, log, b""))
+            location.startup_opener(TableSetupContext(tmp_path, config, log, b""))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    again = location.startup_opener(SharedFileOpenContext(tmp_path, config, log, b""))
-    assert again.read_with_commit_stamp(b"a@x")[0] == record(b"sip:a@b")
-    again.close(clean=True)
+    again = location.startup_opener(TableSetupContext(tmp_path, config, log, b""))
+    assert again.read_with_cas_token(b"a@x")[0] == record(b"sip:a@b")
+    again.close(is_clean_shutdown=True)
 
 
 def test_three_bad_files_are_kept(tmp_path):

@@ -16,7 +16,7 @@ def test_counters_are_shared_across_processes_by_name():
     def count() -> None:
         counters = PolicyCounters(shared_integers, reversed(names))
         for _ in range(1_000):
-            counters.count(names[7], 1)
+            counters.increment(names[7], 1)
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(3)]] == [0, 0, 0]
     assert PolicyCounters(shared_integers, names).values() == dict.fromkeys(names, 0) | {
@@ -28,8 +28,8 @@ def test_new_counter_names_reuse_slots_of_old_ones():
     shared_integers = NamedSharedIntegers.create(None, 4)
     for number in range(1, 9):
         counters = PolicyCounters(shared_integers, [f"new{number}", "idle", f"other{number}"])
-        counters.count(f"new{number}", 5)
-        counters.count(f"other{number}", 7)
+        counters.increment(f"new{number}", 5)
+        counters.increment(f"other{number}", 7)
         assert counters.values() == {f"new{number}": 5, "idle": 0, f"other{number}": 7}
 
 

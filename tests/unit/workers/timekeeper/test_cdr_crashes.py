@@ -15,7 +15,7 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.record import dialog_counter_increment, dialog_key
+from proxy.dialog.record import dialog_key, packed_early_and_active_count
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.store import DialogStore
@@ -24,7 +24,7 @@ from proxy.limits import counters
 from proxy.shm.arena import arm_crash
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_table import ProfileTable
+from proxy.shm.profile_table import DialogProfileTable
 from proxy.versions.hlc import HybridClock
 from tests.support.shm.processes import run
 from tests.support.workers.cdr_files import read_last_cdr_dialog_ids
@@ -43,7 +43,7 @@ class EndedCalls:
     def __init__(self, directory: Path) -> None:
         self.table = DialogTable.create(str(directory / "dialogs"), 2_000, seed=7)
         self.profiles = DialogProfiles(
-            ProfileTable.create(str(directory / "profiles"), 16, 64), (), ()
+            DialogProfileTable.create(str(directory / "profiles"), 16, 64), (), ()
         )
         self.slots = ProcessTable.create(None, 4, counters.COUNTER_COUNT)
         self.path = directory / "cdr.jsonl"
@@ -66,7 +66,7 @@ class EndedCalls:
             )
             payload = encode_dialog_record(record)
             assert self.table.commit(
-                record.key, 0, payload, NOW - 1, dialog_counter_increment(DialogState.DELETED)
+                record.key, 0, payload, NOW - 1, packed_early_and_active_count(DialogState.DELETED)
             )
 
     def new_sweep(self) -> DialogExpirySweep:

@@ -27,7 +27,7 @@ from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
 from proxy.shm.history import HistoryEvent
 from proxy.shm.history_codec import split_events
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
@@ -41,7 +41,7 @@ from workers.control.commands import CommandRegistry
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.metric_samples import load_metric_samples
 from workers.settings.cluster import ClusterSettings
 from workers.settings.node import NodeSettings
@@ -80,7 +80,7 @@ class Node:
         self.timekeeper = DialogMaintenance(context)
 
     def call(self, number: int = 1, tag: bytes = b"") -> Dialog:
-        dialog = self.tracker.create(invite(number), b"s:1", tag=tag)
+        dialog = self.tracker.create(invite(number), b"s:1", sharing_tag=tag)
         dialog.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
         return dialog
 
@@ -197,7 +197,7 @@ def test_cdr_is_not_written_for_concurrently_changed_call(node):
     """A late 2xx may revive the call."""
     dialog, lifetimes = node.ended(), node.timekeeper._expiry_sweep
     lifetimes.dialog_tracker.store.set_time((NOW + 5) * 1_000)
-    lifetimes.on_ended_dialog_timer(lifetimes.dialog_tracker.get_dialog(dialog.key))
+    lifetimes.clean_up_ended_dialog(lifetimes.dialog_tracker.get_dialog(dialog.key))
     assert dialog.set_variable(b"price", b"3")
     lifetimes.on_sweep_done()
     assert node.table.count == 1
@@ -233,11 +233,11 @@ def test_ended_calls_are_logged_without_cdr_file(context, tmp_path, lines):
 def test_active_node_adds_ended_calls_to_history_of_all_nodes(context, is_active):
     page = context.tables.cluster_state = SharedClusterState.create(None, 7, ("east",))
     page.set_sharing_tag_state(b"east", 1, is_active)
-    context.clusterer_mailbox = Mailbox.open(4_096)
+    context.clusterer_mailbox = IpcMailbox.open(4_096)
     node, history = Node(context), EventHistoryWriter(context)
     history.tick(0.0, NOW * 1_000)
     node.timekeeper = DialogMaintenance(context, history)
-    missed = node.tracker.create(invite(3), b"s:1", tag=b"east")
+    missed = node.tracker.create(invite(3), b"s:1", sharing_tag=b"east")
     assert missed.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
     assert node.call(5, tag=b"east").is_live
@@ -287,7 +287,7 @@ def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_
 def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
     """The leaks are locks and newly allocated slots."""
     tables = node.context.tables
-    tables.script_tables = {"a": ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)}
+    tables.script_tables = {"a": SharedKeyValueStore.create(str(tmp_path / "a.table"), 100, seed=7)}
     written = (tables.location, tables.dialogs, tables.script_tables["a"])
     for table in written:
         assert (
@@ -296,7 +296,7 @@ def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
         )
     node.tick(1), TableSweeper(node.context).tick(1.0, NOW)
     assert [
-        (table.recovered_slot_count, table.recovered_abandoned_lock_count) for table in written
+        (table.reclaimed_leaked_slot_count, table.lock_recovery_count) for table in written
     ] == [(1, 1)] * 3
     columns = (counters.LEAKED_SHM_SLOTS_RECLAIMED, counters.LOCKS_RECOVERED_AFTER_CRASH)
     assert [tables.process_table.counter_total(column) for column in columns] == [2, 2]
@@ -350,7 +350,7 @@ def test_new_revision_takes_effect_on_commit(node, tmp_path):
 def test_orphaned_profile_members_are_removed(node, lines):
     dialog = node.call()
     assert dialog.join_profile(b"all", b"", 0)
-    node.tracker.store.remove_record(dialog.key, dialog.commit_stamp)
+    node.tracker.store.remove_record(dialog.key, dialog.cas_token)
     for seconds, size in ((4, 1), (5, 0)):
         node.tick(seconds)
         assert node.tracker.store.profiles.count_dialogs(b"all", None, NOW) == size

@@ -9,16 +9,16 @@ import pytest
 from proxy.constants import TLS
 from proxy.dialog import rejection_sources
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
-from proxy.dialog.ended_call import call_history_event, encode_call_event
+from proxy.dialog.ended_call import build_call_history_entry, encode_call_event
 from proxy.dialog.layout import BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED
 from proxy.dialog.states import DialogState
 from proxy.registrar.binding import Binding, encode_bindings
-from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
+from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.flows import FlowTable, FlowTables
-from proxy.shm.history import EventKind, History, HistoryEvent
+from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
 from proxy.shm.history_codec import add_answered_call_to_history, split_events
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
@@ -28,12 +28,12 @@ from workers.control.event_text import (
     format_event_sentence,
     format_rejection_sentence,
 )
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.metric_samples import load_metric_samples
 from workers.tables.runtime_dir import DAILY_STATS_FILE, EVENT_HISTORY_FILE
-from workers.tables.streams import SharedStreamTransportResources
+from workers.tables.streams import StreamListenersAndQueues
 from workers.timekeeper.event_files import open_event_file
-from workers.timekeeper.history import EventHistoryWriter, expired_binding_events
+from workers.timekeeper.history import EventHistoryWriter, build_events_for_expired_bindings
 from workers.timekeeper.process import TableSweeper
 
 NOW = int(time.time())
@@ -146,16 +146,14 @@ def test_push_phone_is_present_while_connected_then_asleep(context):
     phone = Binding(b"sip:bob@192.0.2.8")
     flow = flows.add_connection(0, 1, TLS, False, NOW, b"")
     phone.received = b"192.0.2.8:5060;transport=tls;flow=%x" % flow
-    phone.extension_fields = {PUSH_TOKEN_FIELD: b"apns x y"}
+    phone.optional_fields = {PUSH_TOKEN_FIELD: b"apns x y"}
     context.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
     for context.stream_tables in (
         None,
-        SharedStreamTransportResources((), (), FlowTables([flows])),
+        StreamListenersAndQueues((), (), FlowTables([flows])),
     ):
         assert CommandRegistry(context).call("phone_list", [])["there"] == 1
-    context.stream_tables = SharedStreamTransportResources(
-        (), (), FlowTables([FlowTable.create(0, 5)])
-    )
+    context.stream_tables = StreamListenersAndQueues((), (), FlowTables([FlowTable.create(0, 5)]))
     assert CommandRegistry(context).call("phone_list", [])["asleep"] == 1
 
 
@@ -181,7 +179,7 @@ def test_unregistered_contact_does_not_also_expire():
         phone.expires_at = expires
     payload = encode_bindings([make_binding_tombstone(phones[0], NOW, 7), *phones[1:]])
     results = [
-        expired_binding_events(ALICE, data, standalone_expiry_cutoffs(7, NOW))
+        build_events_for_expired_bindings(ALICE, data, expiry_cutoffs_without_cluster(7, NOW))
         for data in (payload, b"damaged", None)
     ]
     assert [[event.user for event in events] for events in results] == [[ALICE], [], []]
@@ -193,7 +191,7 @@ def test_each_contact_expires_and_peer_contact_after_grace_period(context, timek
         phone.expires_at, phone.origin_node = NOW, origin
     payload = encode_bindings(phones)
     events = [
-        expired_binding_events(BOB, payload, BindingExpiryCutoffs(7, NOW + late, 5, 0))
+        build_events_for_expired_bindings(BOB, payload, BindingExpiryCutoffs(7, NOW + late, 5, 0))
         for late in (4, 5)
     ]
     assert [*map(len, events)] == [2, 3]
@@ -272,7 +270,7 @@ def test_transferred_call_names_transferor(timekeeper, context):
     )
     record.rejection_phrase = b"Busy Here"
     timekeeper.record_event(
-        call_history_event(decode_dialog_record(record.key, encode_dialog_record(record)))
+        build_call_history_entry(decode_dialog_record(record.key, encode_dialog_record(record)))
     )
     expected = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
     assert history_texts(context, "4930111") == [f"called {BOB.decode()}{expected}"]
@@ -308,7 +306,7 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, context
 
 def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, context, monkeypatch):
     monkeypatch.setattr("workers.timekeeper.history.MAX_CALLS_IN_DUPLICATE_FILTER", 2)
-    mailbox = context.clusterer_mailbox = Mailbox.open(4_096)
+    mailbox = context.clusterer_mailbox = IpcMailbox.open(4_096)
     record = DialogRecord(b"", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, state=5)
     record.created_ms = record.ended_ms = NOW * 1_000
     for name in b"abacbcadde":
@@ -404,15 +402,17 @@ def test_resized_history_file_keeps_events(context, timekeeper, lines):
     path = context.config.node.runtime_dir / EVENT_HISTORY_FILE
     timekeeper.close()
     path.with_suffix(".new").write_bytes(b"of one that died in the midst of this")
-    larger = open_event_file(History, path, 2 << 20, pytest.fail)
+    larger = open_event_file(CallAndRegistrationHistory, path, 2 << 20, pytest.fail)
     assert larger.file_size_bytes == 2 << 20 == path.stat().st_size
-    assert History.open_shared(str(path)).search(ALICE, 9) == [
+    assert CallAndRegistrationHistory.open_shared(str(path)).search(ALICE, 9) == [
         CALL._replace(node=context.config.node.id)
     ]
     larger.close()
     path.write_bytes(b"no history")
     errors = []
-    open_event_file(History, path, 2 << 20, lambda *fields, **more: errors.append(more)).close()
+    open_event_file(
+        CallAndRegistrationHistory, path, 2 << 20, lambda *fields, **more: errors.append(more)
+    ).close()
     assert errors[0]["kept_as"].read_bytes() == b"no history"
     path.write_bytes(b"nor this")
     EventHistoryWriter(context).tick(0.0, NOW * 1_000)
@@ -446,7 +446,7 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
     record.to_uri = b"sip:4930222@example.com"
     record.source, record.state = (b"[%b]:5060" if b":" in host else b"%b:5060") % host, 5
     history, body = (
-        History.create(None, MIN_FILE_BYTES),
+        CallAndRegistrationHistory.create(None, MIN_FILE_BYTES),
         encode_call_event(record.key, encode_dialog_record(record), 7),
     )
     # repeated after a crash before the dialog was removed
@@ -455,7 +455,7 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
         False,
     ]
     for subject in (b"4930111", BOB, host, b"C1@x", b"c1"):
-        assert history.search(subject, 9) == [call_history_event(record)._replace(node=7)]
+        assert history.search(subject, 9) == [build_call_history_entry(record)._replace(node=7)]
 
 
 def test_flood_of_invented_names_evicts_no_real_events(context, timekeeper):

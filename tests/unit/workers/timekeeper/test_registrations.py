@@ -28,7 +28,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     GatewaySetsByName,
     build_gateway_set_definitions,
-    settings_shared_across_sets,
+    carrier_account_settings,
 )
 from workers.settings.gateways import GatewaySetSettings
 from workers.timekeeper import registrations
@@ -330,6 +330,6 @@ def test_aor_and_registrar_follow_from_gateway_settings() -> None:
         (entry,) = gateway_sets(**settings)["trunk"].members
         assert {name: getattr(entry, name) for name in expected} == expected
     (entry,) = gateway_sets(username="")["trunk"].members
-    assert settings_shared_across_sets(entry) == {}, (
+    assert carrier_account_settings(entry) == {}, (
         "without a username, the table's account fields apply"
     )

@@ -23,13 +23,13 @@ from proxy.limits.algorithms import (
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.tombstones import make_binding_tombstone
-from proxy.script_tables.table import ScriptTable, ScriptTableContext
+from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm import rate_limit_admin
 from proxy.shm.gateway_table import IS_DOWN_FIELD, STATE_CHANGED_AT_FIELD
-from proxy.shm.history import EventKind, History
+from proxy.shm.history import CallAndRegistrationHistory, EventKind
 from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
 from proxy.shm.rate_limit_table import REQUEST_ADMITTED, REQUEST_REJECTED
-from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.script_records import SharedKeyValueStore
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
@@ -75,8 +75,8 @@ def test_sweep_removes_only_expired_bindings(context):
     put(context, b"ever@x", 0)
     assert TableSweeper(context).remove_expired_bindings(NOW) == 3
     location = context.tables.location
-    assert (location.count, location.statistics_total) == (3, 3)
-    assert location.read_with_commit_stamp(b"gone@x") == (None, 0)
+    assert (location.count, location.total_item_count) == (3, 3)
+    assert location.read_with_cas_token(b"gone@x") == (None, 0)
     assert context.tables.process_table.counter_total(counters.CONTACTS_EXPIRED) == 3
 
 
@@ -107,7 +107,7 @@ def test_sweep_runs_once_a_second(context):
 def test_a_repair_is_counted_once(context):
     sweeper = TableSweeper(context)
     context.tables.location.arena.add_u64(FILE_SPECIFIC_HEADER_OFFSET + 16, 2)
-    assert context.tables.location.recovered_abandoned_lock_count == 2
+    assert context.tables.location.lock_recovery_count == 2
     for second in (10.0, 11.0):
         sweeper.tick(second, NOW)
         assert context.tables.process_table.counter_total(counters.LOCKS_RECOVERED_AFTER_CRASH) == 2
@@ -125,7 +125,7 @@ def a_gateway(context: ChildProcessContext, now_ms: int) -> None:
         (lambda context, now_ms: None, False),
         (a_gateway, True),
         # from a database
-        (lambda context, now_ms: context.tables.gateways.publish_db_gateway_list_version(1), True),
+        (lambda context, now_ms: context.tables.gateways.publish_gateway_list_version(1), True),
         (
             lambda context, now_ms: context.tables.rate_limits.check_request(
                 b"busy", 100, ALGORITHM_NETWORK_LOAD, now_ms
@@ -155,7 +155,7 @@ def test_loop_runs_each_second_or_more_often_when_needed(context, monkeypatch, r
     assert context.tables.process_table.counter_total(counters.LOCATION_TABLE_PEAK_BYTES) > 0
     kinds = [
         event.kind
-        for event in History.open_shared(
+        for event in CallAndRegistrationHistory.open_shared(
             str(context.config.node.runtime_dir / EVENT_HISTORY_FILE)
         ).events()
     ]
@@ -287,11 +287,11 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(context, mo
 def test_tombstone_is_removed_once_every_node_has_it(context, tmp_path, monkeypatch, shared):
     """Otherwise a node that was offline would restore the entry."""
     monkeypatch.setattr(Config, "is_data_kind_replicated", lambda self, content: content == shared)
-    records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
+    records = SharedKeyValueStore.create(str(tmp_path / "a.table"), 100, seed=7)
     context.tables.script_tables = {"a": records}
     page = context.tables.cluster_state = SharedClusterState.create(None, 7, [], [1], 5)
     long_ago = time.time_ns() // 1_000_000 - 700_000
-    writer = ScriptTableContext(
+    writer = KeyValueTableContext(
         7, HybridClock(), lambda: long_ago, context.tables.process_table.counters(3)
     )
     table = ScriptTable("a", records, 60, writer)
@@ -346,11 +346,11 @@ def test_tombstones_are_evicted_to_make_space_for_bindings(context, lines, monke
 
 
 def test_policy_entry_is_kept_while_peers_may_renew_it(context, tmp_path, pauses):
-    records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
-    empty = ScriptRecordStore.create(str(tmp_path / "b.table"), 100, seed=7)
+    records = SharedKeyValueStore.create(str(tmp_path / "a.table"), 100, seed=7)
+    empty = SharedKeyValueStore.create(str(tmp_path / "b.table"), 100, seed=7)
     context.tables.script_tables, left = {"b": empty, "a": records}, []
     long_ago = time.time_ns() // 1_000_000 - 700_000
-    writer = ScriptTableContext(
+    writer = KeyValueTableContext(
         8, HybridClock(), lambda: long_ago, context.tables.process_table.counters(3)
     )
     ScriptTable("a", records, 60, writer).set("key", 1)
@@ -451,7 +451,7 @@ def test_feedback_pipes_get_their_drop_rate(context):
     assert rates == {b"calm": 0, b"strict": 500, b"other": 0}
     # as after a timekeeper restart
     SystemLoadSampler(context).update_feedback_rate_limits(0.6, 11_000)
-    dump = rate_limit_admin.dump_pipe(pipes, b"strict", 11_000)
+    dump = rate_limit_admin.dump_rate_limiter(pipes, b"strict", 11_000)
     assert dump.snapshot.drop_rate == 750
 
 
@@ -501,9 +501,9 @@ def test_unused_pipes_expire(context):
     gauge = SystemLoadSampler(context)
     pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, 10_000)
     gauge.tick(20.0)
-    assert pipes.pipe_count == 1
+    assert pipes.limiter_count == 1
     gauge.tick(20.0 + 3_700)
-    assert pipes.pipe_count == 0
+    assert pipes.limiter_count == 0
 
 
 # -- Per-process CPU load -------------------------------------------------------------------------

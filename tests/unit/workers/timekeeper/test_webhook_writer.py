@@ -11,7 +11,7 @@ import pytest
 from proxy.dialog.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -179,7 +179,7 @@ def calls(context, config, log, tmp_path):
     )
     context.tables = open_shared_tables(context.config, log)
     yield context
-    context.tables.close(clean=True)
+    context.tables.close(is_clean_shutdown=True)
 
 
 class Node:
@@ -274,7 +274,7 @@ def test_short_call_is_kept_until_its_events_are_queued(
     node.timekeeper.tick(6.0, NOW_MS + 6_000)
     node.history.tick(7.0, NOW_MS)
     # it may be noted after that
-    node.history.webhook.outbox.events_queued_until_ms = NOW_MS + looked_ms
+    node.history.webhook.outbox.queueing_watermark_ms = NOW_MS + looked_ms
     node.timekeeper.tick(20.0, NOW_MS + 20_000)
     assert (node.queued_events(), node.tracker.store.table.count) == (events, 0)
 
@@ -306,14 +306,14 @@ def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell
     """Either the writer crashed before notifying, or the change ring was overrun."""
     node.timekeeper.report_answered_calls_to_webhook(0.0, NOW_MS)
     node.tracker.store.table.enable_change_log(
-        TableChangeRing.create(None, 4_096), DIALOGS_TABLE_ID
+        ChangeLogRingBuffer.create(None, 4_096), DIALOGS_TABLE_ID
     )
     node.call()
     if fell_behind:
         for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
             calls.tables.change_ring.append_change(LOCATION_TABLE_ID, b"somebody")
     else:
-        calls.tables.change_ring.append_change_of_lock_stripe(DIALOGS_TABLE_ID, 0)
+        calls.tables.change_ring.mark_lock_stripe_dirty(DIALOGS_TABLE_ID, 0)
     node.timekeeper.report_answered_calls_to_webhook(1.0, NOW_MS + 1_000)
     assert node.queued_events() == [("call_started", 0)]
 

@@ -10,11 +10,11 @@ from typing import Any, Self
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES, TLS
 from proxy.limits import bounds
 from proxy.limits.counters import MESSAGES_TRACED, TRACED_MESSAGES_LOST
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.tracing.message_store import TracedMessageStore
 from proxy.tracing.selection import TraceSelector
@@ -48,7 +48,7 @@ from workers.tracer.process import (
 )
 from workers.tracer.trace_store import TracedMessageRecorder
 from workers.udp.trace_tap import TraceTap
-from workers.udp.tracing import TraceTapInstaller
+from workers.udp.tracing import SipTraceController
 from workers.udp.traffic import TrafficStats
 
 SERVER, PHONE = parse_address(b"192.0.2.1", 5060), parse_address(b"192.0.2.2", 5062)
@@ -57,7 +57,7 @@ TIMESTAMP_NS = 1_766_300_000_123_456_789
 BYE = b"BYE sip:a SIP/2.0\r\nCall-ID: 1\r\n\r\n"
 
 
-def tap_of(context, ring: Inbox) -> TraceTap:
+def tap_of(context, ring: InterProcessQueue) -> TraceTap:
     selection = TraceSelector([Trace(2, "all", "udp:127.0.0.1:9")])
     return TraceTap(ring, selection, (SERVER.sockaddr,), context.tables.process_table.counters(3))
 
@@ -109,7 +109,7 @@ def test_unmatched_message_does_not_hide_later_ones_in_batch(context):
 
 
 def test_full_ring_drops_copies_without_blocking(context):
-    tap = tap_of(context, Inbox.create(None, 4_096))
+    tap = tap_of(context, InterProcessQueue.create(None, 4_096))
     tap.trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACED_MESSAGES_LOST)
     assert 0 < dropped == 10 - len(tap.tracer_inbox.pop_batch(10)) < 10
@@ -125,7 +125,7 @@ def test_worker_follows_current_traces(context):
     worker: Any = SimpleNamespace(internal_message_handlers={})
     traffic = TrafficStats(context.tables.process_table.counters(3))
     worker.server_identity = SimpleNamespace(listeners=[SERVER])
-    follower = TraceTapInstaller(context, worker, traffic)
+    follower = SipTraceController(context, worker, traffic)
     first = (
         b"INVITE sip:b@b SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.2;branch=z9hG4bK1\r\nCall-ID: 1\r\n"
         b"From: <sip:alice@a>;tag=1\r\nTo: <sip:b@b>\r\nCSeq: 1 INVITE\r\n\r\n"
@@ -148,9 +148,9 @@ def test_worker_follows_current_traces(context):
         (address_with_transport(SERVER, TLS), SERVER),
     ):
         worker.server_identity = SimpleNamespace(listeners=[PHONE, listener])  # as after a reload
-        follower.update_tap()
+        follower.apply_active_traces()
         tap = traffic.sip_trace_tap
-        follower.update_tap()
+        follower.apply_active_traces()
         assert traffic.sip_trace_tap is tap, "nothing has changed since"
         traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, BYE)])
         ((_, addresses, _, _),) = context.tables.tracer_inbox.pop_batch(9)
@@ -256,7 +256,7 @@ def test_copy_has_source_and_destination_but_no_credentials(context, own, phone,
 def test_configured_trace_never_expires(context):
     """Copies that no collector receives are counted."""
     with World(context) as world:
-        world.begin("for ever", f"udp:127.0.0.1:{free_port()}", ends_at=0)
+        world.begin("for ever", f"udp:127.0.0.1:{find_free_port()}", ends_at=0)
         world.tap(SERVER).trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * 3)
         world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
         assert [trace.name for trace in decode_traces(context.tables.traces.read())] == ["for ever"]
@@ -359,7 +359,7 @@ def test_disabled_trace_stays_disabled_after_tracer_crash(context, commands, rel
         for order in commands:
             world.command(b'{"on":%b}' % order)
     (
-        context.config_reload_state.propose_new_config(),
+        context.config_reload_state.ask_processes_to_prepare(),
         context.config_reload_state.commit_or_abort_reload(should_commit=reloads),
     )
     for _ in range(2):
@@ -526,7 +526,7 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
 def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ended):
     """The configured collector may come back."""
     collector = create_trace_collector(
-        Trace(1, "x", f"udp:127.0.0.1:{free_port()}", ends_at=ends_at), 0.0
+        Trace(1, "x", f"udp:127.0.0.1:{find_free_port()}", ends_at=ends_at), 0.0
     )
     for _ in range(3):
         collector.send(BYE)
@@ -554,7 +554,7 @@ def test_initially_unreachable_collector_gets_later_packets():
 
 def test_requested_trace_allows_five_seconds_for_collector_to_listen():
     """The collector ends the trace by closing the connection."""
-    port = free_port()
+    port = find_free_port()
     requester = create_trace_collector(Trace(1, "x", f"tcp:127.0.0.1:{port}", ends_at=9), 0.0)
     for now, ended in ((0.0, ""), (4.9, ""), (5.0, "Connection refused")):
         while requester.next_connect_at <= now:
@@ -576,7 +576,7 @@ def test_requested_trace_allows_five_seconds_for_collector_to_listen():
 def test_trace_without_listener_ends_after_five_seconds(context, lines):
     with World(context) as world:
         world.now = 500.0
-        world.begin("one", f"tcp:127.0.0.1:{free_port()}")
+        world.begin("one", f"tcp:127.0.0.1:{find_free_port()}")
         while world.command(b'{"end":"someone"}') and world.now < 2_000:
             world.now += 0.25
     assert (world.now >= 505, 'reason="Connection refused"' in lines[-1]) == (True, True)

@@ -21,14 +21,14 @@ from workers.runtime.anycast_messages import (
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
     AnycastDatagram,
 )
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.udp import anycast as siblings
 from workers.udp.anycast import DIALOG_ID_PARAM, AnycastRouter, setup_anycast_router
 
 PHONE = bytes(16)
 
 
-def anycast_router_at(world: World, mailbox: Mailbox, number: int = 2) -> AnycastRouter:
+def anycast_router_at(world: World, mailbox: IpcMailbox, number: int = 2) -> AnycastRouter:
     """Create the anycast forwarder for a worker of node `number`."""
     cluster = SimpleNamespace(anycast=True)
     config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
@@ -60,7 +60,7 @@ class Node:
         )
         self.world = self.flow.world
         self.world.worker.trying_delay_s = 0.2
-        self.mailbox = Mailbox.open(1 << 16)
+        self.mailbox = IpcMailbox.open(1 << 16)
         self.anycast_router = anycast_router_at(self.world, self.mailbox)
 
     def receive(self, data: bytes) -> int:
@@ -150,7 +150,7 @@ def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
     alice, tracker = node.flow.phones["alice"], node.world.worker.dialog_tracker
     tracker.store.rules = DialogTrackingSettings(node_id=3, is_anycast_cluster=True)
     ((key, _),) = tracker.store.table.scan(0, 100)[0]
-    assert tracker.get_dialog(key).edit_record(bool)
+    assert tracker.get_dialog(key).modify_record(bool)
     assert node.receive(alice.cancel()) == 3
     node.flow.run(["reply bob 200", "ack alice"])
     assert node.receive(alice.in_dialog("INVITE")) == 1
@@ -211,7 +211,7 @@ def test_reinvite_waits_for_dialog_replication(node):
     again = alice.in_dialog("INVITE")
     store = node.world.worker.dialog_tracker.store
     call = node.world.worker.dialog_tracker.match_dialog(parse(again))
-    assert store.remove_record(call.key, call.commit_stamp)
+    assert store.remove_record(call.key, call.cas_token)
     assert node.receive(again.replace(b"INVITE", b"ACK")) == 0, "an ACK is routed by its own Route"
     assert node.receive(again.replace(DIALOG_ID_PARAM, b"")) == 0, (
         "a call without a dialog ID is not replicated"
@@ -284,7 +284,7 @@ def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
 def test_node_without_dialog_tracking_handles_all_calls(tmp_path):
     flow = Flow(tmp_path)
     flow.run(["world", "phone alice 192.0.2.1:5060"])
-    siblings = anycast_router_at(flow.world, Mailbox.open(1 << 16))
+    siblings = anycast_router_at(flow.world, IpcMailbox.open(1 << 16))
     invite = flow.phones["alice"].request("INVITE", "sip:bob@example.com")
     assert not siblings.forward_if_owned_by_other_node(0, PHONE, invite)
 
@@ -369,7 +369,7 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, final_
     one.world.worker.send_to_anycast_peers = announced.append
     one.run([final_step])
     ended = announced.pop()
-    peer_router = anycast_router_at(two.world, mailbox := Mailbox.open(1 << 16))
+    peer_router = anycast_router_at(two.world, mailbox := IpcMailbox.open(1 << 16))
     (
         peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended),
         peer_router.on_sip_broadcast_from_peer(b"\1\0" + ended),

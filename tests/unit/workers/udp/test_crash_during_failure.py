@@ -21,7 +21,7 @@ from tests.support.workers.udp_worker import Harness
 from workers.settings.sections import Config
 from workers.udp.loop_io import BatchSocket, Poller
 from workers.udp.process import UdpWorker
-from workers.udp.request_recovery import StoredRequestRecovery
+from workers.udp.request_recovery import RequestRecoveryAfterCrash
 
 POLICY = """
 import sipherd
@@ -119,12 +119,12 @@ class Network(BatchSocket):
         self.workers.append(worker)
         worker.loop.poller, worker.loop.sockets[:] = self.clock, [self]
         worker.stored_requests.worker_pid = next(self.serials)
-        self.recovery = StoredRequestRecovery(
+        self.recovery = RequestRecoveryAfterCrash(
             self.context, worker.loop.proxy_core, worker.stored_requests
         )
         self.recovery.resume_orphaned_requests()
 
-    def send(self, outbox, failed) -> None:
+    def send(self, outbox, failed_entries) -> None:
         for data, address, _, _ in outbox:
             self.sends_until_crash -= 1
             if self.sends_until_crash == -1:

@@ -16,12 +16,12 @@ import pytest
 
 from proxy.limits import counters as counter_ids
 from proxy.limits.source_keys import parse_source_key
-from proxy.shm.draining_calls import DrainingWorkerCalls
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.inbox import Inbox
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.shards import ShardTable
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.sip.address import Address, parse_address
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.transaction.layer import Transaction
@@ -177,17 +177,17 @@ def test_alternating_sizes_are_sent_grouped_by_size(worker_socket, peers):
 
 
 @pytest.fixture
-def inboxes() -> list[Inbox]:
-    return [Inbox.create(None, 65536) for _ in range(2)]
+def inboxes() -> list[InterProcessQueue]:
+    return [InterProcessQueue.create(None, 65536) for _ in range(2)]
 
 
 @pytest.fixture
-def dispatch(inboxes: list[Inbox]) -> CallDispatcher:
+def dispatch(inboxes: list[InterProcessQueue]) -> CallDispatcher:
     """Return the dispatcher of worker 0 of two. Worker 1 never sleeps, so it needs no eventfd."""
     from workers.udp.dispatch import CallDispatcher
 
     counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
-    shards = ShardTable.create(None, 2)
+    shards = CallIdToWorkerMap.create(None, 2)
     return CallDispatcher(0, shards, list(inboxes), [-1, -1], counters)
 
 
@@ -198,7 +198,7 @@ def message_for_other_worker(start: bytes) -> bytes:
 
 
 def received(
-    worker_socket: DatagramSocket, dispatch: CallDispatcher, inboxes: list[Inbox]
+    worker_socket: DatagramSocket, dispatch: CallDispatcher, inboxes: list[InterProcessQueue]
 ) -> tuple[list[bytes], list[bytes]]:
     """Call `receive` once; return the datagrams kept here and those handed to worker 1."""
     batch: list[tuple[int, bytes, int, bytes]] = []
@@ -245,7 +245,7 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(worker_socket, 
         banned.bind((banned_ip, 0))
         banned.sendto(b"REGISTER banned", port_of(worker_socket))
     draining_calls, before = (
-        DrainingWorkerCalls.create(None),
+        CallIdsOfDrainingWorker.create(None),
         message_for_other_worker(b"REGISTER sip:a"),
     )
     draining_calls.add(datagram_call_id_hash(before))

@@ -12,10 +12,10 @@ import pytest
 from proxy.constants import FIRST_STREAM_LISTENER_ID, LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.limits import counters as counter_ids
 from proxy.shm import layout
-from proxy.shm.draining_calls import DrainingWorkerCalls
-from proxy.shm.inbox import Inbox
+from proxy.shm.draining_calls import CallIdsOfDrainingWorker
+from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.shards import ShardTable
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.shm.worker_table import WorkerCommand
 from proxy.sip.address import parse_address
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
@@ -28,11 +28,11 @@ from workers.runtime.internal_messages import (
     send_internal_message,
     send_to_worker_of_call,
 )
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
-from workers.udp.draining import RetiringWorkerCallIdPublisher
+from workers.udp.draining import DrainingCallRegistry
 
 OUR_WORKER, OTHER_WORKER, DRAINING_WORKER = 0, 1, 5
 
@@ -41,17 +41,23 @@ class DispatchSetup:
     """Dispatcher of worker 0 of two, with a draining worker at position 5."""
 
     def __init__(self) -> None:
-        self.inboxes = [Inbox.create(None, 65_536), Inbox.create(None, 65_536), None]
+        self.inboxes = [
+            InterProcessQueue.create(None, 65_536),
+            InterProcessQueue.create(None, 65_536),
+            None,
+        ]
         self.slots = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT)
-        shards = ShardTable.create(None, 2)
+        shards = CallIdToWorkerMap.create(None, 2)
         self.dispatch = CallDispatcher(0, shards, self.inboxes, [-1] * 6, self.slots.counters(0))
-        self.draining_calls = DrainingWorkerCalls.create()
-        self.before = Inbox.create(None, 65_536)
+        self.draining_calls = CallIdsOfDrainingWorker.create()
+        self.before = InterProcessQueue.create(None, 65_536)
 
     def precede(self, listeners: tuple[int, ...] = (3, 0, -1)) -> None:
         draining = DrainingWorker(DRAINING_WORKER, self.draining_calls, self.before, listeners)
         # has no calls
-        oldest = DrainingWorker(DRAINING_WORKER + 1, DrainingWorkerCalls.create(), self.before, ())
+        oldest = DrainingWorker(
+            DRAINING_WORKER + 1, CallIdsOfDrainingWorker.create(), self.before, ()
+        )
         self.dispatch.set_draining_workers([oldest, draining])
 
     def receiver_of(self, data: bytes, listener: int = 0) -> int:
@@ -99,7 +105,9 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
 def test_sleeping_worker_is_woken_for_handed_over_request():
     post, eventfd = DispatchSetup(), os.eventfd(0, os.EFD_NONBLOCK)
     counters = post.slots.counters(0)
-    dispatch = CallDispatcher(0, ShardTable.create(None, 2), post.inboxes, [-1, eventfd], counters)
+    dispatch = CallDispatcher(
+        0, CallIdToWorkerMap.create(None, 2), post.inboxes, [-1, eventfd], counters
+    )
     assert post.inboxes[1].request_wakeup()
     assert not dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OUR_WORKER)[0])
     assert dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OTHER_WORKER)[0])
@@ -170,7 +178,7 @@ def test_full_inbox_rejects_message(context):
 def test_broadcast_reaches_all_workers(context):
     for index in (0, 1):
         context.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
-    context.tables.worker_table.increment_commands_version()
+    context.tables.worker_table.increment_command_number()
     broadcast_to_workers(context, 1, b"news")
     assert [context.tables.inbox(index).pop_batch(9)[0][-1] for index in (0, 1)] == [b"\1news"] * 2
     while send_internal_message(context, 0, 1, bytes(60_000)):
@@ -184,11 +192,13 @@ def test_broadcast_reaches_all_workers(context):
 def test_worker_started_after_sender_receives_messages(context):
     """The worker's files are mapped on demand."""
     index, directory, tables = 5, context.config.node.runtime_dir, context.tables
-    inbox = Inbox.create(str(directory / inbox_file_name(index)), 65_536)
-    draining_calls = DrainingWorkerCalls.create(str(directory / draining_calls_file_name(index)))
+    inbox = InterProcessQueue.create(str(directory / inbox_file_name(index)), 65_536)
+    draining_calls = CallIdsOfDrainingWorker.create(
+        str(directory / draining_calls_file_name(index))
+    )
     for slot in (0, index):  # the first has no draining calls
         tables.worker_table.init_slot(slot, 2, WorkerCommand.DRAIN)
-    tables.worker_table.increment_commands_version()
+    tables.worker_table.increment_command_number()
     draining_calls.add(hash_call_id(b"old"))
     assert [tables.inboxes[index], tables.calls_of_draining_workers[index]] == [None, None]
     for number in (1, 2):
@@ -260,15 +270,15 @@ def test_expired_messages_are_not_retried(context):
 
 
 def test_draining_worker_keeps_calls_it_sent_requests_in():
-    draining_calls, live = DrainingWorkerCalls.create(), {5, 6}
-    layer: Any = SimpleNamespace(call_id_hashes=lambda: set(live))
-    publisher = RetiringWorkerCallIdPublisher(draining_calls, layer)
+    draining_calls, live = CallIdsOfDrainingWorker.create(), {5, 6}
+    layer: Any = SimpleNamespace(call_id_hashes_of_transactions=lambda: set(live))
+    publisher = DrainingCallRegistry(draining_calls, layer)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]
-    publisher.publish_call_ids_in_outbox(
+    publisher.publish_call_ids_of_outgoing_messages(
         [(text, None, 0, SimpleNamespace(call_id_hash=call)) for text, call in sent]
     )
-    publisher.publish_call_ids_in_outbox([(texts[1], None, 0, None)])
+    publisher.publish_call_ids_of_outgoing_messages([(texts[1], None, 0, None)])
     calls = 5, 7, *map(datagram_call_id_hash, texts)
     assert [draining_calls.contains_call(call) for call in (6, *calls)] == [
         True,
@@ -278,7 +288,7 @@ def test_draining_worker_keeps_calls_it_sent_requests_in():
         False,
     ]
     live.symmetric_difference_update({5, 7})
-    publisher.remove_finished_calls_from_shared_set()
+    publisher.remove_finished_calls()
     assert [draining_calls.contains_call(call) for call in calls] == [False, True, False, False]
     publisher.publish_call(5)
     assert draining_calls.contains_call(5), "a new call with the same Call-ID"
@@ -293,17 +303,19 @@ def test_message_survives_a_descheduled_lock_holder(context, monkeypatch, messag
         inbox.arena.unlock(layout.HEADER_BYTES)
 
     monkeypatch.setattr("proxy.shm.inbox.NORMAL_LOCK_TIMEOUT_NS", 30_000_000_000)
-    inbox = context.tables.inboxes[1] = Inbox.create(None, 4_096)
+    inbox = context.tables.inboxes[1] = InterProcessQueue.create(None, 4_096)
     is_held = os.eventfd(0)
     holder = spawn(hold_lock)
     os.eventfd_read(is_held)
     if message_kind == "lookup":
-        Mailbox(inbox, is_held).put(b"query")
+        IpcMailbox(inbox, is_held).put(b"query")
     elif message_kind == "internal message":
         send_internal_message(context, 1, 3, b"result")
     else:
         counters = context.tables.process_table.counters(0)
-        dispatcher = CallDispatcher(0, ShardTable.create(None, 2), [None, inbox], [], counters)
+        dispatcher = CallDispatcher(
+            0, CallIdToWorkerMap.create(None, 2), [None, inbox], [], counters
+        )
         for number in range(20):
             if dispatcher.pass_to_owner_worker(
                 0, b"", 0, b"ACK x SIP/2.0\r\nCall-ID: %d\r\n" % number

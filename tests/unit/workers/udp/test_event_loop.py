@@ -17,17 +17,17 @@ import pytest
 from proxy.constants import TLS
 from proxy.limits import counters as counter_ids
 from proxy.limits import measures
-from proxy.shm.changes import TableChangeRing
+from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable
-from proxy.shm.inbox import Inbox
-from proxy.shm.shards import ShardTable
+from proxy.shm.inbox import InterProcessQueue
+from proxy.shm.shards import CallIdToWorkerMap
 from proxy.sip.address import address_with_transport, parse_address
 from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import TimerOwner
 from tests.support.calls.world import World
 from tests.support.workers.transaction_user import Caller
-from workers.system.wakeups import ChangeReaderWaker
+from workers.system.wakeups import ChangeLogNotifier
 from workers.udp.datagrams import DatagramSocket, SystemPoller
 from workers.udp.dispatch import CallDispatcher
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
@@ -61,9 +61,11 @@ def world(tmp_path: Path) -> World:
 def loop(world: World) -> WorkerEventLoop:
     resolver: Any = IdleResolver()
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
-    inbox = Inbox.create(size=4096)
-    readers = ChangeReaderWaker(TableChangeRing.create(None, 64), [])
-    dispatch = CallDispatcher(0, ShardTable.create(None, 1), [inbox], [wake_fd], world.counters)
+    inbox = InterProcessQueue.create(size=4096)
+    readers = ChangeLogNotifier(ChangeLogRingBuffer.create(None, 64), [])
+    dispatch = CallDispatcher(
+        0, CallIdToWorkerMap.create(None, 1), [inbox], [wake_fd], world.counters
+    )
     return WorkerEventLoop(
         world.core, [], dispatch, inbox, wake_fd, readers, resolver, Poller(select.epoll())
     )
@@ -272,7 +274,7 @@ class RequestSocket(DelayedSocket):
         batch += [(0, PEER.sockaddr, now_ns, OPTIONS_REQUEST % n) for n in range(self.count)]
         return self.count
 
-    def send(self, outbox: list[object], failed: list[object]) -> None:
+    def send(self, outbox: list[object], failed_entries: list[object]) -> None:
         self.sent.append(len(outbox))
 
 
@@ -417,7 +419,7 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
     loop.ipc_inbox.pop_batch(64)
     wait_with(loop, sleep)
     assert slept == [HEARTBEAT_INTERVAL_S]
-    assert not loop.ipc_inbox.wakeup_request_id(), "no wakeup is needed now"
+    assert not loop.ipc_inbox.pending_wakeup_id(), "no wakeup is needed now"
 
 
 def test_all_sockets_use_current_flood_guard(loop):
@@ -446,9 +448,11 @@ class Sender(BackloggedSocket):
         self.sent: list[bytes] = []
         self.last_send_errno = 1
 
-    def send(self, outbox: list[Any], failed: list[Any]) -> None:
+    def send(self, outbox: list[Any], failed_entries: list[Any]) -> None:
         for entry in outbox:
-            failed.append(entry) if entry[1].host == b"192.0.2.9" else self.sent.append(entry[0])
+            failed_entries.append(entry) if entry[1].host == b"192.0.2.9" else self.sent.append(
+                entry[0]
+            )
 
 
 class RaisingUser(TransactionUser):

@@ -73,11 +73,11 @@ def test_worker_pings_its_share_until_it_has_handed_over(harness):
     harness.pinged()
     assert 0 < harness.pinged() < PHONES
     worker_table.set_command(1, WorkerCommand.NO_WORKER)
-    worker_table.increment_commands_version()
+    worker_table.increment_command_number()
     harness.pinged()  # in this round the other worker's phones may be pinged twice
     assert harness.pinged() == PHONES
     worker_table.set_command(0, WorkerCommand.NO_WORKER)
-    worker_table.increment_commands_version()
+    worker_table.increment_command_number()
     assert harness.pinged() == 0
 
 
@@ -93,7 +93,7 @@ def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
     tables, worker, harness.context.index = harness.context.tables, harness.world.worker, 1
     tables.worker_table.set_command(0, WorkerCommand.NO_WORKER)
     (
-        tables.worker_table.increment_commands_version(),
+        tables.worker_table.increment_command_number(),
         tables.worker_by_call_id_shard.distribute_shards([1]),
     )
     worker.server_identity = ServerIdentity(
@@ -127,7 +127,7 @@ def test_worker_without_shards_sends_no_pings(harness):
 def test_ping_interval_follows_settings(harness, interval, rounds):
     harness.context.config = with_setting(harness.context.config, "nat", "ping", interval)
     harness.context.tables.worker_table.set_command(1, WorkerCommand.NO_WORKER)
-    harness.context.tables.worker_table.increment_commands_version()
+    harness.context.tables.worker_table.increment_command_number()
     harness.pinged(60)
     assert harness.pinged(60) == rounds * PHONES
     assert (harness.dispatch.received_keepalive_responses is None) == (interval == 0), (

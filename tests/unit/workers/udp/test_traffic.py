@@ -15,7 +15,7 @@ from proxy.registrar.binding import LocationErrorCounts
 from proxy.shm.process_table import Counters, ProcessTable
 from proxy.sip.address import Address, parse_address
 from proxy.transaction.layer import TransactionLayer, TransactionUser
-from proxy.transaction.states import TransactionStatisticIndex
+from proxy.transaction.states import TransactionCounterId
 from proxy.transaction.timers import TimerConfig
 from tests.support.calls.call_messages import invite
 from workers.udp.counter_publisher import (
@@ -25,7 +25,12 @@ from workers.udp.counter_publisher import (
 )
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.resolver import DnsResolver
-from workers.udp.traffic import TrafficStats, histogram_bucket, method_index, status_code_of
+from workers.udp.traffic import (
+    TrafficStats,
+    counter_index_of_sip_method,
+    histogram_bucket,
+    status_code_of,
+)
 
 PEER = parse_address(b"192.0.2.1", 5060)
 
@@ -37,7 +42,7 @@ def counters() -> Counters:
 
 @pytest.mark.parametrize("method", measures.COUNTED_SIP_METHODS[:-1])
 def test_every_method_is_known(method):
-    index = method_index(method.encode() + b" sip:a@b SIP/2.0\r\n")
+    index = counter_index_of_sip_method(method.encode() + b" sip:a@b SIP/2.0\r\n")
     assert measures.COUNTED_SIP_METHODS[index] == method
 
 
@@ -45,12 +50,12 @@ def test_every_method_is_known(method):
     "data", [b"", b"R", b"REGISTERS sip:", b"INVITEsip:", b"invite sip:a", b"\x00\xff", b"Z z z"]
 )
 def test_anything_else_is_other(data):
-    assert measures.COUNTED_SIP_METHODS[method_index(data)] == "other"
+    assert measures.COUNTED_SIP_METHODS[counter_index_of_sip_method(data)] == "other"
 
 
 def test_a_method_that_differs_in_one_of_its_first_letters_is_other():
     for data in (b"XYE sip:a@b SIP", b"BXE sip:a@b SIP", b"BYX sip:a@b SIP", b"BYEX sip:a@b SIP"):
-        assert measures.COUNTED_SIP_METHODS[method_index(data)] == "other"
+        assert measures.COUNTED_SIP_METHODS[counter_index_of_sip_method(data)] == "other"
 
 
 def test_status_code_is_read_from_status_line():
@@ -123,7 +128,7 @@ SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
 def test_every_component_count_has_a_counter_of_its_own():
     assert len(set(PUBLISHED_COUNTERS)) == len(PUBLISHED_COUNTERS)
     assert {column for column, _ in TRANSACTION_COUNTERS} == set(
-        range(2, 1 + max(TransactionStatisticIndex))
+        range(2, 1 + max(TransactionCounterId))
     )
 
 

@@ -40,7 +40,7 @@ from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.registration import GatewayRegistration
-from proxy.features.home_nodes.forwarding import HomeNodeRouter
+from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpLookupRequest
 from proxy.features.lookups.sql_query import PolicySqlClient
 from proxy.features.media.anchoring import MediaAnchor
@@ -76,7 +76,7 @@ from workers.control.commands import CommandRegistry
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import gateway_snapshot_path
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.media_relays import build_media_relay_sets, set_relay_enabled
 from workers.settings.phones import RegistrarSettings
 from workers.settings.policy_script import RoutingScript, compile_script
@@ -92,15 +92,15 @@ from workers.tables.users import (
 from workers.testing.fake_worker import FakeWorker
 from workers.udp.authentication import ROWS_SERIALIZED_PER_BATCH, setup_database_access
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
-from workers.udp.gateways import GatewayUpdater
+from workers.udp.gateways import GatewayConfigUpdater
 from workers.udp.lifecycle import SHUTDOWN_ACK_WAIT_S, WorkerLifecycle
 from workers.udp.media import MediaRelayListUpdater, MediaRelaySockets
 from workers.udp.neighbours import (
     MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
     MAX_DATAGRAM_BATCH_TO_START_HELPING,
     OPTIONS_AND_REGISTER_COUNTER_IDS,
-    NeighbourWorkerSocketWatcher,
-    should_read_neighbour_sockets,
+    SocketWorkStealer,
+    should_read_next_workers_sockets,
 )
 from workers.udp.process import (
     MAX_DATAGRAMS_BUFFERED_AT_STARTUP,
@@ -111,7 +111,7 @@ from workers.udp.process import (
     load_initial_policy,
     wrap_datagram_sockets,
 )
-from workers.udp.request_recovery import EXPIRY_SWEEP_INTERVAL_S, StoredRequestRecovery
+from workers.udp.request_recovery import EXPIRY_SWEEP_INTERVAL_S, RequestRecoveryAfterCrash
 from workers.udp.revision import build_server_identity
 
 V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)
@@ -202,7 +202,7 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(context, 
     directory, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
     worker = FakeWorker(directory, RoutingScript(empty_policy), dialogs=calls).worker
     relay_updater = MediaRelayListUpdater(context, worker, MediaRelaySockets(lambda fd: None))
-    follower = GatewayUpdater(context, worker, relay_updater)
+    follower = GatewayConfigUpdater(context, worker, relay_updater)
     gateways = worker.features.get(Gateways)
     assert [*gateways.index_by_source_address.addresses_by_gateway_name()] == ["teams"], (
         "its requests are recognised by source address"
@@ -263,7 +263,7 @@ def run_initial_wait(
             counters=SimpleNamespace(add=lambda *counted: reported.append(counted)),
         ),
     )
-    worker_table = SimpleNamespace(get_command=lambda _: next(ordered))
+    worker_table = SimpleNamespace(get_supervisor_command=lambda _: next(ordered))
     worker.lifecycle = SimpleNamespace(
         worker_table=worker_table, worker_index=0, wait_for_supervisor=lambda _: is_supervised
     )
@@ -448,33 +448,33 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
 
 
 def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
-    assert should_read_neighbour_sockets(False, 0, 0, 0)
-    assert should_read_neighbour_sockets(
+    assert should_read_next_workers_sockets(False, 0, 0, 0)
+    assert should_read_next_workers_sockets(
         False,
         100,
         100 * MAX_DATAGRAM_BATCH_TO_START_HELPING,
         100 * MAX_DATAGRAM_BATCH_TO_START_HELPING,
     )
-    assert not should_read_neighbour_sockets(
+    assert not should_read_next_workers_sockets(
         False,
         100,
         100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1,
         100 * MAX_DATAGRAM_BATCH_TO_START_HELPING + 1,
     )
-    assert should_read_neighbour_sockets(
+    assert should_read_next_workers_sockets(
         True,
         100,
         100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
         100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING,
     )
-    assert not should_read_neighbour_sockets(
+    assert not should_read_next_workers_sockets(
         True,
         100,
         100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1,
         100 * MAX_DATAGRAM_BATCH_TO_KEEP_HELPING + 1,
     )
-    assert should_read_neighbour_sockets(True, 100, 100, 50)
-    assert not should_read_neighbour_sockets(True, 100, 100, 49), (
+    assert should_read_next_workers_sockets(True, 100, 100, 50)
+    assert not should_read_next_workers_sockets(True, 100, 100, 49), (
         "the other datagrams belong to calls"
     )
 
@@ -516,21 +516,21 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
         SimpleNamespace(fd=sock.fileno(), flood_guard=None) for sock in (neighbour, own_socket)
     )
     with select.epoll() as poller:
-        neighbours = NeighbourWorkerSocketWatcher([quiet, borrowed], loop_stub, poller)
+        neighbours = SocketWorkStealer([quiet, borrowed], loop_stub, poller)
         neighbour.send(b"one")
         assert poller.poll(0) == []
-        neighbours.start_or_stop_watching(is_serving=True)
+        neighbours.update_watched_sockets(is_serving=True)
         assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
         assert loop_stub.other_worker_sockets_by_fd == {quiet.fd: quiet, borrowed.fd: borrowed}
         assert wakes_only_one(poller, borrowed.fd)
         assert (borrowed.flood_guard, borrowed.anycast_router) == ("guard", "siblings")
 
         counters |= {EVENT_LOOP_ITERATIONS: 10, RECEIVED_DATAGRAMS: 1_000}
-        neighbours.start_or_stop_watching(is_serving=True)
+        neighbours.update_watched_sockets(is_serving=True)
         assert poller.poll(0) == []
         assert loop_stub.other_worker_sockets_by_fd == {}
 
-        neighbours.start_or_stop_watching(is_serving=True)  # nothing came since
+        neighbours.update_watched_sockets(is_serving=True)  # nothing came since
         assert loop_stub.other_worker_sockets_by_fd
         # Phones register one by one, then all at once; then they make calls.
         steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
@@ -541,13 +541,13 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
             }
             for each, more in counts.items():
                 counters[each] = counters.get(each) + more
-            neighbours.start_or_stop_watching(is_serving=True)
+            neighbours.update_watched_sockets(is_serving=True)
             assert bool(loop_stub.other_worker_sockets_by_fd) == is_helping
-        neighbours.start_or_stop_watching(is_serving=True)
+        neighbours.update_watched_sockets(is_serving=True)
         loop_stub.readable_other_worker_sockets = [borrowed]
         (
-            neighbours.start_or_stop_watching(is_serving=False),
-            neighbours.start_or_stop_watching(is_serving=False),
+            neighbours.update_watched_sockets(is_serving=False),
+            neighbours.update_watched_sockets(is_serving=False),
         )
         assert (loop_stub.other_worker_sockets_by_fd, loop_stub.readable_other_worker_sockets) == (
             {},
@@ -562,13 +562,13 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
 def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     """No process has the highest possible PID."""
     active_tags = {(b"vip", 7), (b"vip", 8)}
-    recovery = StoredRequestRecovery.__new__(StoredRequestRecovery)
+    recovery = RequestRecoveryAfterCrash.__new__(RequestRecoveryAfterCrash)
     recovery.process_context = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
     recovery.sharing_tag, recovery.request_store = b"vip", SimpleNamespace(worker_pid=os.getppid())
     results = []
     for recovery.cluster_state in (
         None,
-        SimpleNamespace(is_responsible_for_record=lambda tag, node: (tag, node) in active_tags),
+        SimpleNamespace(is_this_node_responsible=lambda tag, node: (tag, node) in active_tags),
     ):
         rows = [(7, os.getpid()), (7, 2**31 - 1), (8, os.getpid()), (9, 2**31 - 1)]
         results.append(
@@ -599,11 +599,11 @@ def test_replacement_worker_answers_stored_requests(context, tmp_path):
         rows = [(owned[0], dead, 60), (owned[1], os.getppid(), 60), (others[0], dead, 60)]
         for number, (data, process, left) in enumerate([*rows, (owned[2], dead, -1)]):
             row = StoredRequest(now + left, 7, process, 0, phone.sockaddr, data)
-            assert request_store._write(b"%016d" % number, row.to_binding())
-        recovery = StoredRequestRecovery(context, core, request_store)
+            assert request_store._write(b"%016d" % number, row.encode_in_location_table_format())
+        recovery = RequestRecoveryAfterCrash(context, core, request_store)
         # the other traffic was stale
         core.worker.load_shedder.observe_queue_delay(9.0, 0.0, core.worker.now)
-        core.worker.load_shedder.update_stale_message_cutoffs(9.0, 0.0, time.time_ns())
+        core.worker.load_shedder.update_max_queueing_age(9.0, 0.0, time.time_ns())
         recovery.resume_orphaned_requests()
         harness.worker.loop.send_queued_messages()
         (response,) = (parse(harness.phone.recv(4_096)),)
@@ -636,7 +636,9 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(context, tmp_
         for number, left in enumerate((60, 60, -1)):
             request = build_register(f"u{number}", own, domain="example.com")
             row = StoredRequest(int(time.time()) + left, 7, 2**31 - 1, 1, phone.sockaddr, request)
-            assert worker.stored_requests._write(b"%016d" % number, row.to_binding())
+            assert worker.stored_requests._write(
+                b"%016d" % number, row.encode_in_location_table_format()
+            )
         worker.wait_for_initial_data = lambda: slept.append(worker.transaction_layer.outbox.copy())
 
         def poll(seconds: float, limit: int) -> list[tuple[int, int]]:
@@ -645,7 +647,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(context, tmp_
 
         worker.poller = SimpleNamespace(register=lambda *_: None, poll=poll)
         worker.loop.poller.epoll = worker.poller
-        worker.max_sleep_s = lambda: 0.005
+        worker.max_idle_between_heartbeats_s = lambda: 0.005
         assert (worker.serve(), slept) == (0, [[], 0.005])
         statuses = [parse(harness.phone.recv(4_096)).status for _ in range(2)]
         assert (statuses, worker.stored_requests.shared_request_table.count) == ([200, 200], 2)
@@ -657,7 +659,7 @@ def test_stored_requests_of_peer_expire_by_location_sharing_tag(context, tmp_pat
         page.set_expiry_cutoffs(77, 88, 5)
         context.config = with_setting(context.config, "location", "sharing_tag", "vip")
         before = int(time.time())
-        node, now, *rest = StoredRequestRecovery(
+        node, now, *rest = RequestRecoveryAfterCrash(
             context, harness.worker.loop.proxy_core, None
         )._expiry_cutoffs()
         assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
@@ -681,9 +683,11 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(context, tmp_path):
             row = StoredRequest(
                 int(time.time()) + 60, 7, 2**31 - 1, 0, ann.at.sockaddr, ann.invite.data
             )
-            assert harness.worker.stored_requests._write(b"%016d" % number, row.to_binding())
+            assert harness.worker.stored_requests._write(
+                b"%016d" % number, row.encode_in_location_table_format()
+            )
             invites.append(ann.invite)
-        StoredRequestRecovery(
+        RequestRecoveryAfterCrash(
             context, harness.worker.loop.proxy_core, harness.worker.stored_requests
         ).resume_orphaned_requests()
         for invite in invites:
@@ -702,11 +706,11 @@ def test_tag_takeover_resumes_stored_requests_at_once(context, tmp_path, monkeyp
     with worker_with_settings(context, tmp_path / "own") as harness:
         page = context.tables.cluster_state = SharedClusterState.create(None, 7, ["vip"])
         monkeypatch.setattr(
-            StoredRequestRecovery,
+            RequestRecoveryAfterCrash,
             "_on_sharing_tag_change",
-            lambda _: resumed.append(page.sharing_tag_state_version(b"vip")),
+            lambda _: resumed.append(page.version_of_sharing_tag(b"vip")),
         )
-        recovery = StoredRequestRecovery(
+        recovery = RequestRecoveryAfterCrash(
             context, harness.worker.loop.proxy_core, harness.worker.stored_requests
         )
         recovery.tick()
@@ -731,7 +735,7 @@ def worker_with_settings(
     context.eventfds_of_change_readers = [-1] * MAX_RING_READERS  # no reader needs a wakeup
     with ExitStack() as opened:
         harness = Harness(context, opened, listeners)
-        opened.callback(context.tables.close, clean=True)
+        opened.callback(context.tables.close, is_clean_shutdown=True)
         assert harness.command(WorkerCommand.SERVE)
         yield harness
 
@@ -761,7 +765,7 @@ def test_register_gets_503_when_database_write_times_out(context, tmp_path):
         )
         assert harness.send() == []
         harness.worker.worker_context.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
-        assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
+        assert harness.worker.max_idle_between_heartbeats_s() == HEARTBEAT_INTERVAL_S
         (response,) = wait_for(lambda: harness.send(b"\r\n\r\n"))
     assert response.status == 503
     assert response.named(b"Retry-After")[0] == b"1", "the phone should not retry at once"
@@ -779,7 +783,7 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(context, tmp_path):
         )
         assert (PushNotifier in first.features, first.timer_c_s) == (True, 500.0)
         assert (
-            first.features.get(HomeNodeRouter),
+            first.features.get(RegistrarNodeRouter),
             first.branch_and_route_signer.mac_key_first_half,
         ) == (
             None,
@@ -794,7 +798,7 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(context, tmp_path):
             in harness.worker.loop.timeout_check_callbacks,
         ) == (None, True)
         worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
-        assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
+        assert harness.worker.max_idle_between_heartbeats_s() == HEARTBEAT_INTERVAL_S
         assert worker.registrar.location_table is not context.tables.location
         assert worker.features[SqlOnlyLocationClient].retry_after_header == b"Retry-After: 12\r\n"
         assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), (
@@ -816,8 +820,8 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(context, tmp_path):
     ) as harness:
         worker, sockets = harness.worker.worker_context, harness.worker.loop.sockets
         assert (
-            worker.features[HomeNodeRouter].own_address,
-            worker.features[HomeNodeRouter].peer_addresses,
+            worker.features[RegistrarNodeRouter].own_address,
+            worker.features[RegistrarNodeRouter].peer_addresses,
         ) == (
             b"10.0.0.10:5060",
             others,
@@ -867,7 +871,7 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(context, tmp_path)
 
 def test_http_lookup_carries_worker_position_and_unique_number(context, tmp_path):
     """The number includes the PID, so results for a previous worker do not match."""
-    context.lookups_mailbox = Mailbox.open(1 << 16)
+    context.lookups_mailbox = IpcMailbox.open(1 << 16)
     with worker_with_settings(context, tmp_path / "own") as harness:
         worker, context.index = harness.worker.worker_context, 1
         assert (
@@ -952,7 +956,7 @@ def test_address_is_untrusted_after_last_table_row_is_removed(context, tmp_path)
     with worker_with_settings(
         context, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
-        page, index = context.tables.access_control_tables.locate_shared_table_copy(
+        page, index = context.tables.access_control_tables.locate_cached_database_table(
             DIALPLAN_CACHED_TABLE_ID
         )
         page.publish_rows(index, [])
@@ -1073,7 +1077,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
         route_table = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
-        context.tables.gateways.publish_db_gateway_list_version(1)
+        context.tables.gateways.publish_gateway_list_version(1)
         harness.worker.loop.run_timers(worker.now + 1.0)
         assert (
             harness.worker.gateways.is_initial_load_done,
@@ -1113,7 +1117,7 @@ def test_reload_applies_gateways_and_worker_registers_trunk_on_request(context, 
         assert [*worker.features[Gateways].sets] == ["out"]
         entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
         worker.internal_message_handlers[InternalMessage.REGISTER_TRUNK](
-            GatewayRegistration("c", 1, 0, entry).encoded_message
+            GatewayRegistration("c", 1, 0, entry).as_json
         )
         assert harness.send(b"\r\n")[0].method == "REGISTER"
 
@@ -1204,24 +1208,29 @@ def test_foreign_sockets_are_watched_for_requested_events(context, tmp_path, pai
 def test_worker_sleeps_longer_while_no_timer_is_pending(context, tmp_path, settings, seconds):
     with worker_with_settings(context, tmp_path / "own", **settings) as harness:
         harness.worker.loop.run_iteration()
-        assert harness.worker.max_sleep_s() > HEARTBEAT_INTERVAL_S, "there is no phone to ping"
+        assert harness.worker.max_idle_between_heartbeats_s() > HEARTBEAT_INTERVAL_S, (
+            "there is no phone to ping"
+        )
         assert harness.worker.loop.call_dispatcher.received_keepalive_responses == (
             [] if settings["nat"]["ping"] else None
         )
         assert harness.send(), "register a phone, which may be behind NAT"
-        worker, rests = harness.worker.worker_context, [harness.worker.max_sleep_s()]
+        worker, rests = (
+            harness.worker.worker_context,
+            [harness.worker.max_idle_between_heartbeats_s()],
+        )
         for later in (0.9, 0.2):
             worker.set_time(worker.now + later, worker.wall_ms)
-            rests.append(harness.worker.max_sleep_s())
+            rests.append(harness.worker.max_idle_between_heartbeats_s())
         query = AsyncOperation()
         worker.pending_policy_operations.try_add_with_timeout(query, 1.0, worker.now)
-        rests.append(harness.worker.max_sleep_s())
+        rests.append(harness.worker.max_idle_between_heartbeats_s())
         query.finish(None)
         harness.worker.resolver.active_lookups[b"gw"] = query
-        rests.append(harness.worker.max_sleep_s())
+        rests.append(harness.worker.max_idle_between_heartbeats_s())
         harness.worker.resolver.active_lookups.clear()
         harness.command(WorkerCommand.DRAIN)
-        rests.append(harness.worker.max_sleep_s())
+        rests.append(harness.worker.max_idle_between_heartbeats_s())
     assert rests == [
         HEARTBEAT_INTERVAL_S,
         HEARTBEAT_INTERVAL_S,

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from loadtests.machine.ports import free_port
+from loadtests.machine.ports import find_free_port
 from loadtests.phones.wire import build_register
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, UDP, WS
 from proxy.dialog.states import DialogState
@@ -44,7 +44,7 @@ from workers.settings.policy_script import compile_script
 from workers.settings.routing import ResolverSettings
 from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
-from workers.tables.streams import SharedStreamTransportResources
+from workers.tables.streams import StreamListenersAndQueues
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S, reject_new_requests
 from workers.udp.process import UdpWorker, run
@@ -88,8 +88,11 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
     assert harness.worker.transaction_layer.capacity == 3_000
     assert harness.command(WorkerCommand.SERVE)
     assert harness.worker_table.lifecycle_phase(0) is WorkerPhase.SERVING
-    assert harness.worker_table.acked_commands_version(0) == harness.worker_table.commands_version
-    assert harness.worker_table.socket_drop_baseline(0) == 0, "stored for a replacement worker"
+    assert (
+        harness.worker_table.last_acknowledged_command_number(0)
+        == harness.worker_table.latest_command_number
+    )
+    assert harness.worker_table.last_kernel_drop_count(0) == 0, "stored for a replacement worker"
     assert [response.status for response in harness.send()] == [200]
     assert harness.count(counter_ids.RECEIVED_DATAGRAMS) == 1
     harness.send()
@@ -120,7 +123,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
     worker.resolver.process_ready_socket = lambda *arguments: received.append(arguments)
-    worker.next_worker_socket_watcher.start_or_stop_watching = serves.append
+    worker.next_worker_socket_watcher.update_watched_sockets = serves.append
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
     worker.loop.poller.epoll = worker.poller
@@ -208,7 +211,7 @@ def test_exception_in_dns_callback_does_not_end_worker(harness):
 
 def test_closed_nameserver_port_fails_lookup_at_once(context):
     """The kernel keeps reporting the socket error until it is read."""
-    settings = ResolverSettings.model_validate({"nameservers": [f"127.0.0.1:{free_port()}"]})
+    settings = ResolverSettings.model_validate({"nameservers": [f"127.0.0.1:{find_free_port()}"]})
     context.config, results = context.config.model_copy(update={"resolver": settings}), []
     with ExitStack() as open:
         worker = Harness(context, open).worker
@@ -259,7 +262,7 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     new = b"INVITE sip:a@example.com SIP/2.0\r\n" + head.replace(b";tag=a", b"")
     call = worker.dialog_tracker.create(parse(new), worker_address)
     call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), worker_address, phone)
-    assert call.edit_record(partial(mark_for_termination, now=0))
+    assert call.modify_record(partial(mark_for_termination, now=0))
     worker.internal_message_handlers[InternalMessage.DIALOG_TIMER_EXPIRED](call.key)
     assert "BYE" in {message.method for message in harness.send()}
     assert worker.dialog_tracker.subscriptions.table is harness.context.tables.subscriptions
@@ -545,7 +548,7 @@ def test_worker_answers_datagram_on_neighbours_socket(harness):
         )
         worker = harness.worker = UdpWorker(harness.context)
         harness.command(WorkerCommand.SERVE)
-        worker.next_worker_socket_watcher.start_or_stop_watching(is_serving=True)
+        worker.next_worker_socket_watcher.update_watched_sockets(is_serving=True)
         harness.phone.sendto(
             build_register("u", own, domain="example.com"), neighbour.getsockname()
         )
@@ -574,10 +577,10 @@ def test_draining_call_is_passed_to_predecessor(context):
     ("transport", "udp_bytes", "limit"), [("tcp", 900, 900), ("tcp", 0, None), ("ws", 900, None)]
 )
 def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_bytes, limit):
-    listen = ListenSettings.model_validate({transport: [f"127.0.0.1:{free_port()}"]})
+    listen = ListenSettings.model_validate({transport: [f"127.0.0.1:{find_free_port()}"]})
     update = {"listen": listen, "streams": StreamSettings(udp_bytes=udp_bytes)}
     context.config = context.config.model_copy(update=update)
-    context.stream_tables = SharedStreamTransportResources.open(context.config)
+    context.stream_tables = StreamListenersAndQueues.open(context.config)
     with ExitStack() as open:
         worker = Harness(context, open).worker
         large, flows = (
@@ -687,7 +690,7 @@ def test_dialog_update_blocked_by_lock_is_retried_later(harness, lines):
     harness.worker.worker_context.set_time(
         harness.worker.worker_context.now + 2.0, harness.worker.worker_context.wall_ms
     )
-    assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S, (
+    assert harness.worker.max_idle_between_heartbeats_s() == HEARTBEAT_INTERVAL_S, (
         "the pending retry shortens the sleep"
     )
     harness.worker.loop.run_timers(harness.worker.worker_context.now + 1.0)

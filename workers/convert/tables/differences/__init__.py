@@ -22,7 +22,7 @@ TOPIC_FILE_STEMS: Final = split_words(
 )
 
 
-class KnownDifference(NamedTuple):
+class KnownBehaviourDifference(NamedTuple):
     """One way in which a converted policy behaves differently from the original script."""
 
     names: str
@@ -30,11 +30,11 @@ class KnownDifference(NamedTuple):
     new: str
 
 
-def load_differences() -> dict[str, list[KnownDifference]]:
+def load_behaviour_differences() -> dict[str, list[KnownBehaviourDifference]]:
     """Return the known differences by the title of their topic."""
     paths = (Path(__file__).with_name(f"{topic}.toml") for topic in TOPIC_FILE_STEMS)
     documents = (tomllib.loads(path.read_text(encoding="utf-8")) for path in paths)
     return {
-        document["title"]: [KnownDifference(**entry) for entry in document["difference"]]
+        document["title"]: [KnownBehaviourDifference(**entry) for entry in document["difference"]]
         for document in documents
     }

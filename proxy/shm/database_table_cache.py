@@ -27,7 +27,7 @@ DatabaseRow = Sequence[bytes | None]
 DatabaseRows = Sequence[DatabaseRow]
 
 
-class SharedRowLists:
+class SharedDatabaseTableCache:
     """Copies of small database tables, such as `domain`, in shared memory for all workers.
 
     Each table is stored as one list of rows, of at most `max_list_bytes` bytes. The number of lists
@@ -40,7 +40,7 @@ class SharedRowLists:
         self.max_list_bytes = max_list_bytes
 
     @staticmethod
-    def create(path: str | None, list_count: int, max_list_bytes: int) -> SharedRowLists:
+    def create(path: str | None, list_count: int, max_list_bytes: int) -> SharedDatabaseTableCache:
         """Create the shared memory file for `list_count` database table copies of up to
         `max_list_bytes` each.
         """
@@ -49,56 +49,56 @@ class SharedRowLists:
             layout.CACHE_LINE_BYTES + 2 * (_LENGTH_AND_CHECKSUM_BYTES + max_list_bytes)
         )
         arena = layout.allocate_shared_file(path, size)
-        row_lists = SharedRowLists(arena, list_count, max_list_bytes)
+        row_lists = SharedDatabaseTableCache(arena, list_count, max_list_bytes)
         row_lists._init_locks()
-        layout.write_header(
+        layout.write_file_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION, (list_count, max_list_bytes)
         )
         return row_lists
 
     @staticmethod
-    def open_and_recover(path: str) -> SharedRowLists:
+    def open_and_recover(path: str) -> SharedDatabaseTableCache:
         """Open an existing file of database table copies exclusively and reinitialise its locks."""
-        row_lists = SharedRowLists.from_arena(Arena.open_exclusive(path))
+        row_lists = SharedDatabaseTableCache.from_shared_memory(Arena.open_exclusive(path))
         row_lists._init_locks()
         return row_lists
 
     @staticmethod
-    def from_arena(arena: Arena) -> SharedRowLists:
+    def from_shared_memory(arena: Arena) -> SharedDatabaseTableCache:
         """Attach to the database table copies in an existing shared memory mapping, without
         modifying them.
         """
         geometry = layout.read_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
         ).sizes_and_offsets
-        row_lists = SharedRowLists(arena, geometry[0], geometry[1])
-        layout.raise_if_header_mismatch(
+        row_lists = SharedDatabaseTableCache(arena, geometry[0], geometry[1])
+        layout.raise_if_file_header_invalid(
             arena, row_lists._list_offset(row_lists.list_count) != arena.size
         )
         return row_lists
 
-    def generation(self, list_index: int) -> int:
+    def table_version(self, table_index: int) -> int:
         """Return the version number of the shared copy of a database table.
 
         The version changes whenever the rows are replaced. It is 0 if they were never stored.
         """
-        return self.arena.u32(self._list_offset(list_index) + _LIST_GENERATION_OFFSET)
+        return self.arena.u32(self._list_offset(table_index) + _LIST_GENERATION_OFFSET)
 
-    def publish_rows(self, list_index: int, rows: DatabaseRows) -> None:
-        """Replace the shared copy of a database table (the list at index `list_index`).
+    def publish_rows(self, table_index: int, rows: DatabaseRows) -> None:
+        """Replace the shared copy of a database table (the list at index `table_index`).
 
         If the rows do not fit, raise ShmError and keep the old ones.
         """
-        self.publish_encoded_rows(list_index, pack_rows(rows))
+        self.publish_encoded_rows(table_index, pack_rows(rows))
 
-    def publish_encoded_rows(self, list_index: int, data: bytes) -> None:
+    def publish_encoded_rows(self, table_index: int, data: bytes) -> None:
         """Replace the shared copy of a database table with rows already encoded by `pack_rows`."""
         if len(data) > self.max_list_bytes:
             raise ShmError(
                 f"{self.arena.path}: a list of {len(data)} bytes exceeds the limit of "
                 f"{self.max_list_bytes}"
             )
-        offset = self._list_offset(list_index)
+        offset = self._list_offset(table_index)
         if self.arena.lock(offset):
             self.arena.mark_consistent(offset)  # no repair needed: the generation is stored last
         try:
@@ -111,20 +111,20 @@ class SharedRowLists:
         finally:
             self.arena.unlock(offset)
 
-    def read_rows(self, list_index: int) -> tuple[int, list[list[bytes | None]]] | None:
-        """Return the version and rows of the shared database table copy at index `list_index`.
+    def read_rows(self, table_index: int) -> tuple[int, list[list[bytes | None]]] | None:
+        """Return the version and rows of the shared database table copy at index `table_index`.
 
         Return None if the copy is being replaced or is corrupt.
         """
-        encoded = self.read_encoded_rows(list_index)
+        encoded = self.read_encoded_rows(table_index)
         return None if encoded is None else (encoded[0], list(unpack_rows(encoded[1])))
 
-    def read_encoded_rows(self, list_index: int) -> tuple[int, bytes] | None:
+    def read_encoded_rows(self, table_index: int) -> tuple[int, bytes] | None:
         """Return the version and the rows of a shared database table copy, without decoding them.
 
-        `list_index` selects the table. Return None if the copy is being replaced or is corrupt.
+        `table_index` selects the table. Return None if the copy is being replaced or is corrupt.
         """
-        offset = self._list_offset(list_index)
+        offset = self._list_offset(table_index)
         generation = self.arena.u32(offset + _LIST_GENERATION_OFFSET)
         if generation == 0:
             return 0, pack_rows([])
@@ -146,10 +146,10 @@ class SharedRowLists:
         for list_index in range(self.list_count):
             self.arena.init_lock(self._list_offset(list_index))
 
-    def _list_offset(self, list_index: int) -> int:
-        if not 0 <= list_index <= self.list_count:
-            raise ShmError(f"there is no list {list_index}")
-        return _ROW_LISTS_OFFSET + list_index * (
+    def _list_offset(self, table_index: int) -> int:
+        if not 0 <= table_index <= self.list_count:
+            raise ShmError(f"there is no list {table_index}")
+        return _ROW_LISTS_OFFSET + table_index * (
             layout.CACHE_LINE_BYTES + 2 * (_LENGTH_AND_CHECKSUM_BYTES + self.max_list_bytes)
         )
 

@@ -6,29 +6,29 @@ import cython
 
 from proxy.core.async_operations import AsyncOperation, rounded_timeout_s
 from proxy.core.fork import Fork
-from proxy.core.ring_timeout_restart import RingTimeoutRestart
+from proxy.core.ring_timeout_restart import RingTimeoutRestartRule
 from proxy.sip.message import Message
 
-_RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of a `RelayOutcome`
+_RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of a `RelayFuture`
 _INVITE_BACKUP_TIMER_ID = 1
 _DELAY_BEFORE_INVITE_BACKUP_S = 1.0  # calls that are answered sooner are never stored
 _MIN_TIMEOUT_EXTENSION_S = 0.05  # the timers count in tenths of a second
 
 
-class RelayOutcome(AsyncOperation):
+class RelayFuture(AsyncOperation):
     """The awaitable result of `relay()`; `status` is 0 until it has completed.
 
     `response` is the best failure response as received, or None if there was none.
     """
 
     def __init__(self) -> None:
-        self.init_outcome()
+        self.init_relay_fields()
 
-    def init_outcome(self) -> None:
+    def init_relay_fields(self) -> None:
         """Initialise the result of a new `relay()` call. It replaces `__init__`, which is slower in
         compiled code.
         """
-        self.init_as_not_started()
+        self.init_fields()
         self.status = 0
         self.is_operation_running = True
         self.response: Message | None = None
@@ -36,7 +36,7 @@ class RelayOutcome(AsyncOperation):
         self.timeout = 0.0
         self.stored_invite_key = b""  # key of the stored request, for recovery by another worker
 
-    def outcome(self) -> RelayOutcome:
+    def outcome(self) -> RelayFuture:
         """Return the value of `await request.relay()`. This object is both the awaitable and its
         result, so it returns itself.
         """
@@ -89,7 +89,7 @@ class RelayOutcome(AsyncOperation):
         the timeout has expired.
         """
         worker = fork.worker
-        rule = worker.features.get(RingTimeoutRestart)
+        rule = worker.features.get(RingTimeoutRestartRule)
         restarted_at = rule.last_restart_time(fork) if rule is not None and fork.is_invite else None
         if restarted_at is None or restarted_at + self.timeout < now + _MIN_TIMEOUT_EXTENSION_S:
             return False

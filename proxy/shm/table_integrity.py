@@ -19,7 +19,7 @@ _CLEAN_SHUTDOWN_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 56
 _NO_LOSS_SINCE_MILLISECONDS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 80
 
 
-def no_records_lost_since_ms(table: SharedHashTable) -> int:
+def table_intact_since_ms(table: SharedHashTable) -> int:
     """Return the time since which a table has lost no records to a power cut or corruption.
 
     The time is in Unix ms, or 0 if it is unknown.
@@ -30,20 +30,20 @@ def no_records_lost_since_ms(table: SharedHashTable) -> int:
     return since_ms
 
 
-def mark_no_records_lost_since(table: SharedHashTable, now: float) -> None:
+def set_intact_since_timestamp_if_unset(table: SharedHashTable, now: float) -> None:
     """Store `now` as the time since which a table has lost no records to a power cut or corruption.
 
     If the table already has such a time, that time is kept.
     """
-    if no_records_lost_since_ms(table) == 0:
+    if table_intact_since_ms(table) == 0:
         now_ms = int(now * 1_000)
         table.arena.put_u64(_NO_LOSS_SINCE_MILLISECONDS_OFFSET, now_ms)
         table.arena.put_u64(_NO_LOSS_SINCE_SECONDS_OFFSET, now_ms // 1_000 + 1)
     # older versions delete database rows that predate this and are not in the table
-    table.set_legacy_no_loss_until_time(0)
+    table.write_integrity_timestamp_for_old_releases(0)
 
 
-def init_no_records_lost_since(table: SharedHashTable, now: float) -> None:
+def init_intact_since_timestamp(table: SharedHashTable, now: float) -> None:
     """Initialise, at server start, the time since which a shared table has lost no records.
 
     If records were lost through a power cut or corruption, the time is set to `now`. Otherwise the
@@ -51,16 +51,16 @@ def init_no_records_lost_since(table: SharedHashTable, now: float) -> None:
     """
     if not _all_records_survived_restart(table):
         table.arena.put_u64(_NO_LOSS_SINCE_SECONDS_OFFSET, 0)
-    mark_no_records_lost_since(table, now)
+    set_intact_since_timestamp_if_unset(table, now)
 
 
-def copy_record_loss_state(table: SharedHashTable, larger_table: SharedHashTable) -> None:
+def copy_integrity_metadata(table: SharedHashTable, larger_table: SharedHashTable) -> None:
     """Copy the data for detecting lost records to the larger table that replaces `table`.
 
     Two things are copied from the file header: the time since which the table has lost no records,
     and the token stored at the last clean shutdown.
     """
-    record_clean_shutdown(larger_table, *last_shutdown_token_and_time(table))
+    write_clean_shutdown_marker(larger_table, *read_clean_shutdown_marker(table))
     for offset in (
         (_NO_LOSS_SINCE_SECONDS_OFFSET, _NO_LOSS_SINCE_MILLISECONDS_OFFSET)
         if _all_records_survived_restart(table)
@@ -69,17 +69,17 @@ def copy_record_loss_state(table: SharedHashTable, larger_table: SharedHashTable
         larger_table.arena.put_u64(offset, table.arena.u64(offset))
 
 
-def record_clean_shutdown(table: SharedHashTable, token: int, now: int) -> None:
+def write_clean_shutdown_marker(table: SharedHashTable, random_id: int, now: int) -> None:
     """Store a random token and the time in a table when the server stops cleanly.
 
     The token is also written to the databases. A database that has the same token at the next start
     is known to hold all of the table's records.
     """
     table.arena.put_u64(_CLEAN_SHUTDOWN_TIME_OFFSET, now)
-    table.arena.put_u64(_CLEAN_SHUTDOWN_TOKEN_OFFSET, token)
+    table.arena.put_u64(_CLEAN_SHUTDOWN_TOKEN_OFFSET, random_id)
 
 
-def last_shutdown_token_and_time(table: SharedHashTable) -> tuple[int, int]:
+def read_clean_shutdown_marker(table: SharedHashTable) -> tuple[int, int]:
     """Return the random token and the time that were written to a shared table at the server's last
     clean shutdown.
 

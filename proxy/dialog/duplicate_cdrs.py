@@ -58,7 +58,7 @@ def _outcome_certainty(cdr: CdrFields) -> int:
     return is_answered << 2 | has_answer_time << 1 | (not is_timeout)
 
 
-def cdr_precedence(cdr: CdrFields) -> int:
+def rank_duplicate_cdr(cdr: CdrFields) -> int:
     """Return the sort key among duplicate CDRs of one call; the highest supersedes the others.
 
     The CDR with the more certain outcome ranks higher, and then the one with the earlier end.

@@ -5,7 +5,7 @@ has not yet learned of its 2xx. The message still carries information. An ACK pr
 was answered. A 2xx tells where the callee is. A BYE or a failure response proves that the call has
 ended.
 
-The node keeps this information as an *observation* (`UnmatchedMessage`). It tries to apply the
+The node keeps this information as an *observation* (`MessageAwaitingDialog`). It tries to apply the
 observation to the record for 30 seconds, which covers replication lag. If a peer is unreachable,
 the node also stores the observation in the dialog table. From there it is replicated, and every
 node that has the call's record applies it, however late that is.
@@ -15,7 +15,7 @@ Its flags include `FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL`, and its key is
 
     Call-ID, 0, caller's tag, 0, "!<event> <1 if sent by the caller> <dialog ID> <callee's tag>"
 
-For a 2xx, the fields of `CalleeAddressesFrom2xx` follow in the key, each after a space. If that
+For a 2xx, the fields of `CalleeRoutingInfo` follow in the key, each after a space. If that
 makes the key too long, the observation is not stored.
 
 The fields of the record header are reused as follows:
@@ -38,51 +38,51 @@ from proxy.dialog.clock_steps import (
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     decode_clock_step,
     encode_clock_step,
-    read_clock_step,
+    read_system_clock_jump_ms,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.dialog import Dialog, make_dialog
-from proxy.dialog.ended_call import read_steady_time_ms
-from proxy.dialog.fields import copy_with_extension_field
-from proxy.dialog.outcome_certainty import is_outcome_inferred
+from proxy.dialog.ended_call import read_time_without_clock_jumps_ms
+from proxy.dialog.fields import copy_with_optional_field
+from proxy.dialog.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.record import (
     copy_with_added_leg,
     dialog_key,
     find_leg_offset,
     format_dialog_id,
-    read_leg_string,
+    read_leg_field,
 )
 from proxy.dialog.record_checks import is_valid_dialog_key
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore
 from proxy.dialog.transitions import (
-    copy_updated_for_ack,
-    copy_updated_for_bye_response,
-    copy_updated_for_missed_2xx,
+    apply_ack_to_dialog,
+    apply_bye_response_to_dialog,
     mark_dialog_ended,
+    mark_leg_answered_without_2xx,
 )
 from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 
-_UNMATCHED_MESSAGE_RETRY_MS: Final = 30_000
+_DEFERRED_MESSAGE_RETRY_MS: Final = 30_000
 MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
 STATUS_REQUEST_TERMINATED: Final = 487
 _MESSAGE_KEY_SEPARATOR: Final = b"\0!"
 
 
-class CalleeAddressesFrom2xx(NamedTuple):
+class CalleeRoutingInfo(NamedTuple):
     """A callee's address, Contact and route set, taken from its 2xx response."""
 
     destination: bytes
-    real_address: bytes
+    nat_address: bytes
     contact: bytes
     route_set: bytes  # last, because it may contain spaces
 
 
-class UnmatchedMessage(NamedTuple):
+class MessageAwaitingDialog(NamedTuple):
     """A summary of a SIP message that this node could not apply to a dialog record when it arrived.
 
     This happens in a cluster if the call's record, or the callee's 2xx in it, has not been
@@ -104,10 +104,10 @@ class UnmatchedMessage(NamedTuple):
     status: int = 0
     branch_hash: int = 0
     # only for a 2xx, whose `cseq` is the one the callee saw
-    callee_addresses: CalleeAddressesFrom2xx | None = None
+    callee_addresses: CalleeRoutingInfo | None = None
 
     @property
-    def key(self) -> bytes:
+    def dialog_table_key(self) -> bytes:
         """The key under which this ACK, BYE or response is kept in the dialog table until it can be
         applied.
         """
@@ -121,14 +121,14 @@ class UnmatchedMessage(NamedTuple):
         return dialog_key(self.call_id, self.caller_tag) + _MESSAGE_KEY_SEPARATOR + name
 
 
-def is_unmatched_message_record(payload: bytes) -> bool:
+def is_deferred_message_record(payload: bytes) -> bool:
     """Return True if a dialog table entry is not a call, but an ACK, BYE or response that waits to
     be applied to one.
     """
     return get_u32(payload, layout.FLAGS_OFFSET) & layout.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL != 0
 
 
-def read_unmatched_message(key: bytes, payload: bytes) -> UnmatchedMessage | None:
+def decode_deferred_message(key: bytes, payload: bytes) -> MessageAwaitingDialog | None:
     """Decode an ACK, BYE or response that is stored in the dialog table for a later merge. Return
     None if its format is unknown to this version.
     """
@@ -142,8 +142,10 @@ def read_unmatched_message(key: bytes, payload: bytes) -> UnmatchedMessage | Non
         parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
         timestamp = record.created_ms, decode_clock_step(payload[layout.TIMEOUT_AT_S_OFFSET :])
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
-        callee = CalleeAddressesFrom2xx(*address) if address else None
-        return UnmatchedMessage(DialogEvent(int(event)), *parties, *timestamp, *details, callee)
+        callee = CalleeRoutingInfo(*address) if address else None
+        return MessageAwaitingDialog(
+            DialogEvent(int(event)), *parties, *timestamp, *details, callee
+        )
     except (ValueError, TypeError):
         return None
 
@@ -155,7 +157,7 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     """
     store = dialog.store
     call_id, caller_tag = dialog.key.split(b"\0")[:2]
-    callee_tag = read_leg_string(
+    callee_tag = read_leg_field(
         dialog.encoded_record, dialog.callee_leg_offset, layout.LEG_TAG_INDEX
     )
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
@@ -163,63 +165,64 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     if event == DialogEvent.ACK and store.peer_replication_state() != PEERS_IN_SYNC:
         # the 2xx went through the peer, so both nodes are handling calls
         DialogReplicationTimestamps(store.table).record_split_brain_evidence(store.wall_ms)
-    ended_dialog = apply_or_defer_unmatched_message(
-        store, UnmatchedMessage(event, *parties, *timestamp, cseq, status)
+    ended_dialog = update_dialog_or_defer_message(
+        store, MessageAwaitingDialog(event, *parties, *timestamp, cseq, status)
     )
     return ended_dialog is not None
 
 
-def apply_or_defer_unmatched_message(
-    store: DialogStore, unmatched: UnmatchedMessage
+def update_dialog_or_defer_message(
+    store: DialogStore, message: MessageAwaitingDialog
 ) -> Dialog | None:
     """Apply an ACK, BYE or response to its call's dialog record, or keep it for later.
 
     The message is kept until the record has been replicated to this node. Return the dialog if the
     message has ended the call, and otherwise None.
     """
-    is_applied, ended_dialog = apply_unmatched_message(store, unmatched)
+    is_applied, ended_dialog = apply_deferred_message_to_dialog(store, message)
     if is_applied or (
-        store.peer_replication_state() != PEERS_IN_SYNC
-        and _store_unmatched_message(store, unmatched)
+        store.peer_replication_state() != PEERS_IN_SYNC and _store_deferred_message(store, message)
     ):
         return ended_dialog
-    if 0 <= store.wall_ms - unmatched.time_ms < _UNMATCHED_MESSAGE_RETRY_MS:
-        store.retry_until_replicated(partial(apply_or_defer_unmatched_message, store, unmatched))
+    if 0 <= store.wall_ms - message.time_ms < _DEFERRED_MESSAGE_RETRY_MS:
+        store.defer_change_until_dialog_arrives(
+            partial(update_dialog_or_defer_message, store, message)
+        )
     return ended_dialog
 
 
-def apply_unmatched_message(
-    store: DialogStore, unmatched: UnmatchedMessage
+def apply_deferred_message_to_dialog(
+    store: DialogStore, message: MessageAwaitingDialog
 ) -> tuple[bool, Dialog | None]:
     """Apply an earlier ACK, BYE or response to its dialog record, if that has arrived by now.
 
-    Return a pair. The first item is True if `unmatched` need not be kept any longer. The second
+    Return a pair. The first item is True if `message` need not be kept any longer. The second
     item is the dialog if the message has ended the call, and otherwise None.
     """
-    match = _find_call_of_message(store, unmatched)
+    match = _find_call_of_message(store, message)
     if match is None:
         return False, None
-    dialog, unmatched = match
+    dialog, message = match
     was_live = dialog.is_live
-    dialog.edit_encoded_record(partial(_copy_updated_for_late_message, store, unmatched))
+    dialog.edit_encoded_record(partial(_copy_updated_for_late_message, store, message))
     is_applied = not dialog.commit_failed and _is_message_applied_to_record(
-        dialog.encoded_record, unmatched
+        dialog.encoded_record, message
     )
     return is_applied, dialog if was_live and not dialog.is_live else None
 
 
-def _store_unmatched_message(store: DialogStore, unmatched: UnmatchedMessage) -> bool:
+def _store_deferred_message(store: DialogStore, unmatched: MessageAwaitingDialog) -> bool:
     """Store an ACK, BYE or response in the dialog table, so that the node with the call applies it.
     Return False if it cannot be stored now.
     """
     table = store.table
     if (
-        not is_valid_dialog_key(unmatched.key)
+        not is_valid_dialog_key(unmatched.dialog_table_key)
         or table.count >= MAX_DIALOG_TABLE_FILL_FRACTION * table.capacity
     ):
         return False
     record = DialogRecord(
-        unmatched.key,
+        unmatched.dialog_table_key,
         node=store.rules.node_id,
         state=DialogState.DELETED,
         created_ms=unmatched.time_ms,
@@ -238,7 +241,7 @@ def _store_unmatched_message(store: DialogStore, unmatched: UnmatchedMessage) ->
     with suppress(ShmError):
         # The record is due at once. If the key exists, the first of several retransmissions is
         # kept.
-        table.commit(unmatched.key, 0, store.encode_with_new_version(draft, 0), 0, 0)
+        table.commit(unmatched.dialog_table_key, 0, store.encode_with_new_version(draft, 0), 0, 0)
         if unmatched.dialog_event != DialogEvent.BYE:
             DialogReplicationTimestamps(table).record_split_brain_evidence(store.wall_ms)
         return True
@@ -246,8 +249,8 @@ def _store_unmatched_message(store: DialogStore, unmatched: UnmatchedMessage) ->
 
 
 def _find_call_of_message(
-    store: DialogStore, unmatched: UnmatchedMessage
-) -> tuple[Dialog, UnmatchedMessage] | None:
+    store: DialogStore, unmatched: MessageAwaitingDialog
+) -> tuple[Dialog, MessageAwaitingDialog] | None:
     """Find the dialog of an ACK, BYE or response that matched no dialog record when it arrived.
 
     Return (dialog, message), or None if there is still no such dialog. The returned message is
@@ -265,13 +268,13 @@ def _find_call_of_message(
         )
         candidates.append((dialog_key(unmatched.call_id, unmatched.callee_tag), swapped))
     for key, item in candidates:
-        payload, commit_stamp = store.read_record(key)
+        payload, cas_token = store.read_record(key)
         if payload is not None and _belongs_to_call(item, payload):
-            return make_dialog(store, key, payload, commit_stamp), item
+            return make_dialog(store, key, payload, cas_token), item
     return None
 
 
-def _belongs_to_call(unmatched: UnmatchedMessage, payload: bytes) -> bool:
+def _belongs_to_call(unmatched: MessageAwaitingDialog, payload: bytes) -> bool:
     """Return True if an ACK, BYE or response belongs to the call in the dialog record `payload`.
 
     The Call-ID and tag are already known to match.
@@ -289,7 +292,7 @@ def _belongs_to_call(unmatched: UnmatchedMessage, payload: bytes) -> bool:
     return leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
 
 
-def _is_message_applied_to_record(payload: bytes, unmatched: UnmatchedMessage) -> bool:
+def _is_message_applied_to_record(payload: bytes, unmatched: MessageAwaitingDialog) -> bool:
     """Return True if a dialog record already contains the effect of an ACK, BYE or response.
 
     The message `unmatched` then need not be kept. The result is False while a peer's copy could
@@ -302,13 +305,15 @@ def _is_message_applied_to_record(payload: bytes, unmatched: UnmatchedMessage) -
         find_leg_offset(payload, unmatched.callee_tag),
     )
     if flags & layout.FLAG_CDR_WRITE_STARTED:
-        return get_u64(payload, layout.ANSWERED_MS_OFFSET) > 0 and not is_outcome_inferred(payload)
+        return get_u64(
+            payload, layout.ANSWERED_MS_OFFSET
+        ) > 0 and not is_answer_or_hang_up_inferred(payload)
     is_answered = leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
     return is_answered and not flags & layout.FLAG_ANSWER_INFERRED_FROM_BYE
 
 
 def _copy_updated_for_late_message(
-    store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
+    store: DialogStore, unmatched: MessageAwaitingDialog, payload: bytes
 ) -> bytes | None:
     """Return the dialog record `payload` updated for an ACK, BYE or response that is applied late;
     None if nothing changes.
@@ -331,19 +336,19 @@ def _copy_updated_for_late_message(
         has_clock_step = (
             unmatched.wall_clock_adjustment_ms
             or store.clock_step_ms()
-            or read_clock_step(payload, name)
+            or read_system_clock_jump_ms(payload, name)
         )
         if has_clock_step and get_u64(updated, time_offset) == unmatched.time_ms != get_u64(
             payload, time_offset
         ):
-            updated = copy_with_extension_field(
+            updated = copy_with_optional_field(
                 updated, name, encode_clock_step(unmatched.wall_clock_adjustment_ms)
             )
     return updated
 
 
 def _copy_updated_for_peer_2xx(
-    answer: UnmatchedMessage, address: CalleeAddressesFrom2xx, payload: bytes
+    answer: MessageAwaitingDialog, address: CalleeRoutingInfo, payload: bytes
 ) -> bytearray | None:
     """Return a dialog record updated for a 2xx that another node has seen; None if unchanged.
 
@@ -362,7 +367,7 @@ def _copy_updated_for_peer_2xx(
 
 
 def _copy_with_callee_address(
-    payload: bytes, answer: UnmatchedMessage, address: CalleeAddressesFrom2xx
+    payload: bytes, answer: MessageAwaitingDialog, address: CalleeRoutingInfo
 ) -> bytes | None:
     """Return a copy of the dialog record `payload` that has the callee's address, Contact and route
     set.
@@ -378,7 +383,7 @@ def _copy_with_callee_address(
         record.callees.append(leg)
     if leg is None or leg.destination or record.state == DialogState.DELETED:
         return None
-    leg.destination, leg.real_address, leg.contact, leg.route_set = address
+    leg.destination, leg.nat_address, leg.contact, leg.route_set = address
     leg.socket = leg.socket or record.caller.socket
     if (
         answer.cseq > record.invite_cseq and not leg.proxy_cseq_to_callee
@@ -392,7 +397,7 @@ def _copy_with_callee_address(
 
 
 def _copy_ended_by_failure_response(
-    store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
+    store: DialogStore, unmatched: MessageAwaitingDialog, payload: bytes
 ) -> bytearray | None:
     """Return a copy of a dialog record, ended by a failure response that another node forwarded.
 
@@ -407,7 +412,7 @@ def _copy_ended_by_failure_response(
     if get_u64(payload, layout.ANSWERED_MS_OFFSET) or not may_be_ended:
         return None
     for name in (b"refuser", b"phrase"):
-        payload = copy_with_extension_field(payload, name, b"")
+        payload = copy_with_optional_field(payload, name, b"")
     draft = bytearray(payload)
     is_cancelled = unmatched.status == STATUS_REQUEST_TERMINATED
     put_u16(draft, layout.END_STATUS_CODE_OFFSET, unmatched.status)
@@ -418,7 +423,7 @@ def _copy_ended_by_failure_response(
 
 
 def _copy_updated_for_ack_or_bye(
-    store: DialogStore, unmatched: UnmatchedMessage, payload: bytes
+    store: DialogStore, unmatched: MessageAwaitingDialog, payload: bytes
 ) -> bytearray | None:
     """Apply an ACK or BYE to a copy of the dialog record `payload`, and return the copy; None if
     nothing changes. The message could not be applied when it arrived.
@@ -438,7 +443,7 @@ def _copy_updated_for_ack_or_bye(
         )
     ):
         payload = _copy_with_answer_time(payload, leg, unmatched.time_ms)
-        return copy_updated_for_ack(payload, store, leg, False, False) or bytearray(payload)
+        return apply_ack_to_dialog(payload, store, leg, False, False) or bytearray(payload)
     if is_answered and has_ended:
         return _copy_with_end_time_of_bye(payload, leg, unmatched)
     if has_ended and not _proves_ended_call_was_answered(payload, unmatched):
@@ -456,8 +461,8 @@ def _copy_updated_for_ack_or_bye(
     if not is_answered and (is_ack or not unmatched.from_caller):
         payload = _copy_with_leg_marked_answered(store, unmatched, payload, leg)
     if is_ack:
-        return copy_updated_for_ack(payload, store, leg, not is_answered, False)
-    return copy_updated_for_bye_response(
+        return apply_ack_to_dialog(payload, store, leg, not is_answered, False)
+    return apply_bye_response_to_dialog(
         payload,
         store,
         leg,
@@ -469,7 +474,7 @@ def _copy_updated_for_ack_or_bye(
     )
 
 
-def _proves_ended_call_was_answered(payload: bytes, unmatched: UnmatchedMessage) -> bool:
+def _proves_ended_call_was_answered(payload: bytes, unmatched: MessageAwaitingDialog) -> bool:
     """Return True if an ACK or BYE proves that the callee answered. The dialog record `payload`
     shows the call as ended, and lacks that callee's 2xx.
     """
@@ -481,11 +486,11 @@ def _proves_ended_call_was_answered(payload: bytes, unmatched: UnmatchedMessage)
         return unmatched.dialog_event == DialogEvent.ACK and _is_message_older_than(
             unmatched, payload, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
         )
-    return is_outcome_inferred(payload)
+    return is_answer_or_hang_up_inferred(payload)
 
 
 def _copy_with_leg_marked_answered(
-    store: DialogStore, unmatched: UnmatchedMessage, payload: bytes, leg_offset: int
+    store: DialogStore, unmatched: MessageAwaitingDialog, payload: bytes, leg_offset: int
 ) -> bytes:
     """Return a copy of a dialog record in which a callee's leg is marked as answered.
 
@@ -499,19 +504,20 @@ def _copy_with_leg_marked_answered(
     is_ack = unmatched.dialog_event == DialogEvent.ACK
     if is_ack and unmatched.time_ms < answered_ms:
         put_u64(draft, layout.ANSWERED_MS_OFFSET, unmatched.time_ms)
-    return copy_updated_for_missed_2xx(
+    return mark_leg_answered_without_2xx(
         bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack
     )
 
 
 def _is_message_older_than(
-    unmatched: UnmatchedMessage, payload: bytes, time_offset: int, clock_step_field: bytes
+    unmatched: MessageAwaitingDialog, payload: bytes, time_offset: int, clock_step_field: bytes
 ) -> bool:
     """Return True if an ACK, BYE or response arrived before the timestamp at `time_offset` in the
     dialog record `payload`.
     """
-    return unmatched.time_ms - unmatched.wall_clock_adjustment_ms < read_steady_time_ms(
-        payload, time_offset, clock_step_field
+    return (
+        unmatched.time_ms - unmatched.wall_clock_adjustment_ms
+        < read_time_without_clock_jumps_ms(payload, time_offset, clock_step_field)
     )
 
 
@@ -536,7 +542,7 @@ def _copy_with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> byt
 
 
 def _copy_with_end_time_of_bye(
-    payload: bytes, leg_offset: int, unmatched: UnmatchedMessage
+    payload: bytes, leg_offset: int, unmatched: MessageAwaitingDialog
 ) -> bytearray | None:
     """Return a copy of a dialog record whose end time is moved back to the arrival time of the BYE
     `unmatched`.

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.api.public.headers cimport create_headers_view
-from proxy.api.public.values cimport decode_text, wrap_uri
+from proxy.api.public.values cimport decode_text, to_public_uri
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 

@@ -12,15 +12,15 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.node_health import CDR_FILE_ERRNO_KEY, read_health_value
+from proxy.shm.node_health import CDR_FILE_ERRNO_KEY, read_health_indicator
 
 # in the storage process's status: the reasons, by name
-STATUS_KEY_FOR_IMPAIRMENTS: Final = "impairments"
+STATUS_KEY_FOR_HEALTH_PROBLEMS: Final = "impairments"
 # in the clusterer's status: a healthier node's ID, or 0
 STATUS_KEY_FOR_HEALTHIER_NODE_ID: Final = "hand_over_to"
 
 
-class NodeImpairmentSeverity(enum.IntEnum):
+class HealthProblemSeverity(enum.IntEnum):
     """The severity of a fault that impairs a node's service.
 
     Cluster nodes send each other these numbers to decide on a failover.
@@ -33,26 +33,26 @@ class NodeImpairmentSeverity(enum.IntEnum):
 
 
 # The names are the values of the label `cause` of the metric `sipherd_impaired`.
-SEVERITY_BY_IMPAIRMENT: Final = {
-    "tables": NodeImpairmentSeverity.NO_SERVICE,
-    "gateways": NodeImpairmentSeverity.DEGRADED_SERVICE,
-    "provisioning": NodeImpairmentSeverity.DEGRADED_SERVICE,
-    "cdr_file": NodeImpairmentSeverity.DEGRADED_SERVICE,
+SEVERITY_BY_HEALTH_PROBLEM: Final = {
+    "tables": HealthProblemSeverity.NO_SERVICE,
+    "gateways": HealthProblemSeverity.DEGRADED_SERVICE,
+    "provisioning": HealthProblemSeverity.DEGRADED_SERVICE,
+    "cdr_file": HealthProblemSeverity.DEGRADED_SERVICE,
     # the file has the CDRs, and the tables catch up from it
-    "cdr_tables": NodeImpairmentSeverity.NONE,
+    "cdr_tables": HealthProblemSeverity.NONE,
 }
 
 
-class NodeImpairment(NamedTuple):
+class NodeHealthProblem(NamedTuple):
     """A fault that impairs this node, with its name and an explanation for the operator."""
 
     name: str
     reason: str
 
 
-def list_impairments(
+def list_health_problems(
     storage_status: Mapping[str, Any], conditions: NamedSharedIntegers | None
-) -> tuple[NodeImpairment, ...]:
+) -> tuple[NodeHealthProblem, ...]:
     """Return the faults that currently impair this node's service, the most severe first.
 
     Args:
@@ -60,17 +60,19 @@ def list_impairments(
         conditions: The node's health values in shared memory, which show whether the CDR file can
             be written. None skips that check.
     """
-    reasons = dict(storage_status.get(STATUS_KEY_FOR_IMPAIRMENTS, {}))
-    if conditions is not None and (errno := read_health_value(conditions, CDR_FILE_ERRNO_KEY)):
+    reasons = dict(storage_status.get(STATUS_KEY_FOR_HEALTH_PROBLEMS, {}))
+    if conditions is not None and (errno := read_health_indicator(conditions, CDR_FILE_ERRNO_KEY)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"
     return tuple(
-        NodeImpairment(name, reasons[name]) for name in SEVERITY_BY_IMPAIRMENT if name in reasons
+        NodeHealthProblem(name, reasons[name])
+        for name in SEVERITY_BY_HEALTH_PROBLEM
+        if name in reasons
     )
 
 
-def worst_severity(impairments: Iterable[NodeImpairment]) -> NodeImpairmentSeverity:
+def worst_severity(health_problems: Iterable[NodeHealthProblem]) -> HealthProblemSeverity:
     """Return the highest severity among a node's faults."""
     return max(
-        (SEVERITY_BY_IMPAIRMENT[impairment.name] for impairment in impairments),
-        default=NodeImpairmentSeverity.NONE,
+        (SEVERITY_BY_HEALTH_PROBLEM[impairment.name] for impairment in health_problems),
+        default=HealthProblemSeverity.NONE,
     )

@@ -13,9 +13,9 @@ from workers.convert.language.flow_state import methods_tested_by_condition
 from workers.convert.script.grammar import (
     AssignStatement,
     BinaryOperation,
-    Call,
     Expression,
     ExpressionStatement,
+    FunctionCall,
     IfStatement,
     RouteBlock,
     Statement,
@@ -60,11 +60,11 @@ _WS_UPGRADE_VARIABLE_PATTERN: Final = re.compile(
 RouteBlocksByTypeAndName = Mapping[tuple[str, str], RouteBlock]
 
 
-def conversion_modes_of_calls(value: Expression) -> set[str]:
+def translator_names_for_expression(expression: Expression) -> set[str]:
     """Return the `conversion_mode` of each OpenSIPS function that an expression calls. The mode
     comes from `CONVERSION_BY_FUNCTION_NAME` and says how the converter translates the function.
     """
-    calls = (node.name for node in walk_expression(value) if isinstance(node, Call))
+    calls = (node.name for node in walk_expression(expression) if isinstance(node, FunctionCall))
     return {
         CONVERSION_BY_FUNCTION_NAME[name].conversion_mode
         for name in calls
@@ -82,28 +82,34 @@ def _tested_methods(test: Expression) -> set[str] | None:
     return methods_tested_by_condition(test, {})
 
 
-def selects_method(test: Expression, method: str, result: bool = True) -> bool:
-    """Return True if the script condition `test` checks for `method` and can be true for such
-    a request. With `result=False`, return True if it can be false for one, so that the `else` block
-    runs.
+def condition_matches_sip_method(
+    condition: Expression, method: str, condition_value: bool = True
+) -> bool:
+    """Return True if the script condition `condition` checks for `method` and can be true for such
+    a request. With `condition_value=False`, return True if it can be false for one, so that the
+    `else` block runs.
     """
-    if isinstance(test, UnaryOperation) and test.operator == "!":
-        return selects_method(test.operand, method, not result)
-    if isinstance(test, BinaryOperation) and test.operator == "!=":
-        return selects_method(BinaryOperation("==", test.left, test.right), method, not result)
-    if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
-        return selects_method(test.left, method, result) or selects_method(
-            test.right, method, result
+    if isinstance(condition, UnaryOperation) and condition.operator == "!":
+        return condition_matches_sip_method(condition.operand, method, not condition_value)
+    if isinstance(condition, BinaryOperation) and condition.operator == "!=":
+        return condition_matches_sip_method(
+            BinaryOperation("==", condition.left, condition.right), method, not condition_value
         )
-    return result and method in (methods_tested_by_condition(test, {}) or ())
+    if isinstance(condition, BinaryOperation) and condition.operator in ("&&", "||"):
+        return condition_matches_sip_method(
+            condition.left, method, condition_value
+        ) or condition_matches_sip_method(condition.right, method, condition_value)
+    return condition_value and method in (methods_tested_by_condition(condition, {}) or ())
 
 
-def called_functions(statement: Statement) -> list[Call]:
+def called_functions(statement: Statement) -> list[FunctionCall]:
     """Return the function calls in a statement's own condition or value. Function calls in its
     nested blocks are left out.
     """
     value = getattr(statement, "test", None) or getattr(statement, "value", None)
-    return [node for node in walk_expression(value) if isinstance(node, Call)] if value else []
+    return (
+        [node for node in walk_expression(value) if isinstance(node, FunctionCall)] if value else []
+    )
 
 
 def walk_statements(
@@ -117,13 +123,13 @@ def walk_statements(
     while waiting:
         current = waiting.pop()
         if method and isinstance(current, IfStatement) and _tested_methods(current.test):
-            is_taken = selects_method(current.test, method)
+            is_taken = condition_matches_sip_method(current.test, method)
             waiting += reversed(current.then_body if is_taken else current.else_body)
             continue
         yield current
         inner = child_statements(current)
         for call in called_functions(current):
-            if (key := (call.name, first_argument(call))) in routes and key not in seen:
+            if (key := (call.name, first_argument_text(call))) in routes and key not in seen:
                 seen.add(key)
                 inner += routes[key].body
         waiting += reversed(inner)
@@ -147,7 +153,7 @@ def find_unconverted_actions(
             if not (is_ignored or _VAR_OR_AVP_PATTERN.match(target)):
                 yield f"{target} = {format_expression(statement.value)}"
         for call in called_functions(statement):
-            is_route = (call.name, first_argument(call)) in routes
+            is_route = (call.name, first_argument_text(call)) in routes
             if not is_route and not _is_safe_to_omit(call, bool(method), ignores_destination):
                 yield format_expression(call)
 
@@ -173,9 +179,13 @@ def severity_of_unconverted_route(block: RouteBlock, routes: RouteBlocksByTypeAn
     return SEVERITY_MINOR if is_minor and not block.syntax_error else SEVERITY_ROUTING
 
 
-def first_argument(call: Call) -> str:
+def first_argument_text(function_call: FunctionCall) -> str:
     """Return the text of a call's first argument, without quotes."""
-    return format_expression(call.arguments[0]).strip("\"'") if call.arguments else ""
+    return (
+        format_expression(function_call.arguments[0]).strip("\"'")
+        if function_call.arguments
+        else ""
+    )
 
 
 def is_called_conditionally(name: str, routes: RouteBlocksByTypeAndName) -> bool:
@@ -186,12 +196,14 @@ def is_called_conditionally(name: str, routes: RouteBlocksByTypeAndName) -> bool
     for caller in reached:  # the list grows by the routes that are called
         for statement in routes["route", caller].body if ("route", caller) in routes else ():
             call = getattr(statement, "value", None)
-            if isinstance(call, Call) and call.name == "route":
-                reached += {first_argument(call)}.difference(reached)
+            if isinstance(call, FunctionCall) and call.name == "route":
+                reached += {first_argument_text(call)}.difference(reached)
     return name not in reached
 
 
-def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool, ignores_destination: bool) -> bool:
+def _is_safe_to_omit(
+    call: FunctionCall, for_ack_or_cancel: bool, ignores_destination: bool
+) -> bool:
     row = CONVERSION_BY_FUNCTION_NAME.get(call.name)
     if row is None:
         return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset", "strempty")
@@ -203,6 +215,6 @@ def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool, ignores_destination: b
         is_plain_relay = re.fullmatch(r"(?:t_relay|forward)\([^.:$]*", format_expression(call))
         return ignores_destination or (for_ack_or_cancel and bool(is_plain_relay))
     is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
-    if is_limited and first_argument(call):
-        return bool(re.fullmatch(row.arguments[0], first_argument(call)))
+    if is_limited and first_argument_text(call):
+        return bool(re.fullmatch(row.arguments[0], first_argument_text(call)))
     return row.conversion_mode in _MODES_OF_CALLS_SAFE_TO_OMIT

@@ -1,27 +1,27 @@
 cimport cython
 
-from proxy.shm.packed cimport get_u64, put_u64, prefetch
+from proxy.shm.packed cimport get_u64, put_u64, prefetch_into_cpu_cache
 
 cdef Py_ssize_t _FINGERPRINT_ENTRY_BYTES, _INITIAL_ENTRY_CAPACITY
 
 
 @cython.final
-cdef class FingerprintTable:
+cdef class RecordContentHashTable:
     cdef readonly unsigned long long used_entry_count
     cdef unsigned long long _index_mask
     cdef bytearray _entries
 
-    cpdef unsigned long long get_fingerprint(self, unsigned long long key_hash) except? 0
-    cpdef set_fingerprint(self, unsigned long long key_hash, unsigned long long fingerprint,
-              unsigned long long static_hash=*)
+    cpdef unsigned long long get_content_hash(self, unsigned long long key_hash) except? 0
+    cpdef set_content_hash(self, unsigned long long key_hash, unsigned long long content_hash,
+              unsigned long long static_fields_hash=*)
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long fingerprint_at_offset(self, Py_ssize_t offset) except? 0
+    cpdef unsigned long long content_hash_at_offset(self, Py_ssize_t offset) except? 0
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long stable_fields_hash_at_offset(self, Py_ssize_t offset) except? 0
+    cpdef unsigned long long static_fields_hash_at_offset(self, Py_ssize_t offset) except? 0
     @cython.locals(p="unsigned char *")
     cdef write_entry(self, Py_ssize_t offset, unsigned long long key_hash,
-        unsigned long long fingerprint,
-                unsigned long long static_hash)
+        unsigned long long content_hash,
+                unsigned long long static_fields_hash)
     @cython.locals(p="const unsigned char *", index="unsigned long long", offset=Py_ssize_t)
     cpdef Py_ssize_t find_entry_offset(self, unsigned long long key_hash) except -1
     @cython.locals(offset=Py_ssize_t)

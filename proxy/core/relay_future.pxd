@@ -8,13 +8,13 @@ cdef int _RELAY_TIMEOUT_TIMER_ID, _INVITE_BACKUP_TIMER_ID
 cdef double _DELAY_BEFORE_INVITE_BACKUP_S
 
 @cython.final
-cdef class RelayOutcome(AsyncOperation):
+cdef class RelayFuture(AsyncOperation):
     cdef public int status
     cdef public Message response
     cdef public Fork fork
     cdef public double timeout
     cdef public bytes stored_invite_key
-    cdef init_outcome(self)
+    cdef init_relay_fields(self)
     @cython.locals(fork=Fork)
     cpdef end(self, int status)
     @cython.locals(timers=Timers)

@@ -10,13 +10,13 @@ from __future__ import annotations
 import cython
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u64, prefetch, put_u64
+    from proxy.shm.little_endian import get_u64, prefetch_into_cpu_cache, put_u64
 
 _FINGERPRINT_ENTRY_BYTES = 24
 _INITIAL_ENTRY_CAPACITY = 64
 
 
-class FingerprintTable:
+class RecordContentHashTable:
     """Compact hash table that stores a fingerprint (content hash) for each replicated record.
 
     It is keyed by the hash of the record's key. A fingerprint of 0 means that the record is absent.
@@ -27,24 +27,28 @@ class FingerprintTable:
         self._index_mask = _INITIAL_ENTRY_CAPACITY - 1
         self._entries = bytearray(_FINGERPRINT_ENTRY_BYTES * _INITIAL_ENTRY_CAPACITY)
 
-    def get_fingerprint(self, key_hash: int) -> int:
+    def get_content_hash(self, key_hash: int) -> int:
         """Return the fingerprint (content hash) of the record with this key hash; 0 if absent."""
-        return self.fingerprint_at_offset(self.find_entry_offset(key_hash))
+        return self.content_hash_at_offset(self.find_entry_offset(key_hash))
 
-    def set_fingerprint(self, key_hash: int, fingerprint: int, static_hash: int = 0) -> None:
+    def set_content_hash(
+        self, key_hash: int, content_hash: int, static_fields_hash: int = 0
+    ) -> None:
         """Store the fingerprint (content hash) of the record with this key hash.
 
-        `static_hash` is the hash of the record's fields that rarely change. A fingerprint of 0
-        deletes the entry.
+        `static_fields_hash` is the hash of the record's fields that rarely change. A fingerprint of
+        0 deletes the entry.
         """
-        self.write_entry(self.find_entry_offset(key_hash), key_hash, fingerprint, static_hash)
+        self.write_entry(
+            self.find_entry_offset(key_hash), key_hash, content_hash, static_fields_hash
+        )
 
-    def fingerprint_at_offset(self, offset: int) -> int:
+    def content_hash_at_offset(self, offset: int) -> int:
         """Return the record fingerprint (content hash) in the table entry at `offset`."""
         p = self._entries
         return get_u64(p, offset + 8)
 
-    def stable_fields_hash_at_offset(self, offset: int) -> int:
+    def static_fields_hash_at_offset(self, offset: int) -> int:
         """Return the stored hash of a record's static part (the fields that rarely change).
 
         `offset` is the offset of the record's table entry, as returned by `find_entry_offset`.
@@ -52,14 +56,16 @@ class FingerprintTable:
         p = self._entries
         return get_u64(p, offset + 16)
 
-    def write_entry(self, offset: int, key_hash: int, fingerprint: int, static_hash: int) -> None:
+    def write_entry(
+        self, offset: int, key_hash: int, content_hash: int, static_fields_hash: int
+    ) -> None:
         """Store a record's fingerprint (content hash) in the table entry at `offset`.
 
-        `offset` comes from `find_entry_offset`. `static_hash` is the hash of the record's fields
-        that rarely change. A fingerprint of 0 deletes the entry.
+        `offset` comes from `find_entry_offset`. `static_fields_hash` is the hash of the record's
+        fields that rarely change. A fingerprint of 0 deletes the entry.
         """
         p = self._entries
-        if fingerprint == 0:
+        if content_hash == 0:
             if get_u64(p, offset):
                 self.used_entry_count -= 1
                 self._delete_entry(offset)
@@ -67,8 +73,8 @@ class FingerprintTable:
         if get_u64(p, offset) == 0:
             self.used_entry_count += 1
             put_u64(p, offset, key_hash if key_hash else 1)
-        put_u64(p, offset + 8, fingerprint)
-        put_u64(p, offset + 16, static_hash)
+        put_u64(p, offset + 8, content_hash)
+        put_u64(p, offset + 16, static_fields_hash)
         if 8 * self.used_entry_count > 5 * self._index_mask:
             self._grow()
 
@@ -87,9 +93,9 @@ class FingerprintTable:
     def prefetch(self, key_hash: int) -> int:
         """Prefetch the table entry for a record's key hash into the CPU cache."""
         offset = _FINGERPRINT_ENTRY_BYTES * (key_hash & self._index_mask)
-        prefetch(self._entries, offset)
+        prefetch_into_cpu_cache(self._entries, offset)
         # some entries span two cache lines
-        prefetch(self._entries, offset + _FINGERPRINT_ENTRY_BYTES - 1)
+        prefetch_into_cpu_cache(self._entries, offset + _FINGERPRINT_ENTRY_BYTES - 1)
         return 0
 
     def _delete_entry(self, offset: int) -> None:

@@ -68,8 +68,10 @@ def test_second_location_table_is_reported(tmp_path):
 
 
 def test_unknown_call_counts_as_a_side_effect():
-    assert is_side_effect_free(PythonExpression('text_of(request.headers.get("await f()"))'))
-    assert not is_side_effect_free(PythonExpression("text_of(request.anything())"))
+    assert is_side_effect_free(
+        PythonExpression('to_str_or_empty(request.headers.get("await f()"))')
+    )
+    assert not is_side_effect_free(PythonExpression("to_str_or_empty(request.anything())"))
     assert not is_side_effect_free(PythonExpression("anything(reply)"))
 
 

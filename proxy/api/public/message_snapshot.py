@@ -6,7 +6,7 @@ from __future__ import annotations
 import cython
 
 from proxy.api.public.headers import Headers, create_headers_view
-from proxy.api.public.values import Uri, decode_text, encode_text, wrap_uri
+from proxy.api.public.values import Uri, decode_text, encode_text, to_public_uri
 from proxy.errors import BadMessage
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
@@ -35,7 +35,7 @@ class Snapshot:
     @property
     def from_uri(self) -> Uri:
         """The URI in the From header."""
-        return wrap_uri(parse_uri(self._message.from_uri))
+        return to_public_uri(parse_uri(self._message.from_uri))
 
     @property
     def from_name(self) -> str:
@@ -50,7 +50,7 @@ class Snapshot:
     @property
     def to_uri(self) -> Uri:
         """The URI in the To header."""
-        return wrap_uri(parse_uri(self._message.to_addr.uri))
+        return to_public_uri(parse_uri(self._message.to_addr.uri))
 
     @property
     def to_name(self) -> str:
@@ -87,7 +87,7 @@ class Snapshot:
         """The URI of the first Contact; None if there is none, or if it is `*` or malformed."""
         text = contact_uri(self._message.header(CONTACT) or b"")
         try:
-            return wrap_uri(parse_uri(text)) if text else None
+            return to_public_uri(parse_uri(text)) if text else None
         except BadMessage:
             return None
 
@@ -114,7 +114,7 @@ def snapshot_from_message(message: Message) -> Snapshot:
     return view
 
 
-def build_snapshot(start_line: bytes, headers: Headers, body: bytes) -> Snapshot:
+def build_message_snapshot(start_line: bytes, headers: Headers, body: bytes) -> Snapshot:
     """Build a read-only message from a start line, headers and a body."""
     lines = [encode_text(f"{name}: {value}") for name, value in headers.items()]
     return snapshot_from_message(parse(b"\r\n".join([start_line, *lines, b"", body])))
