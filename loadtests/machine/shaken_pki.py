@@ -114,8 +114,8 @@ def issue_ca_certificate(
 def issue_signer_certificate(
     service_provider_code: str, issuer: CertificateWithKey, **options: Any
 ) -> CertificateWithKey:
-    """Issue a certificate for signing SHAKEN PASSporTs, with the service provider code
-    `service_provider_code`. `options` are passed to `issue_certificate`.
+    """Issue a certificate for signing SHAKEN PASSporTs. `options` are passed to
+    `issue_certificate`.
     """
     policies = x509.CertificatePolicies([x509.PolicyInformation(_SHAKEN_POLICY_OID, None)])
     extensions = (x509.BasicConstraints(False, None), build_key_usage(False), policies)

@@ -73,7 +73,7 @@ class PeriodicJobRun(PolicyBackgroundTask):
         self._reference_keeping_policy_loaded = job.__globals__.get("on_request")
 
     def resume(self, operation: AsyncOperation) -> None:
-        """Continue the periodic job after the operation `operation` has completed.
+        """Continue the periodic job after `operation` has completed.
 
         A job may start only a limited number of operations in a row without awaiting one. If the
         job was awaiting `operation`, counting toward that limit starts again.

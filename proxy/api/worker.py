@@ -35,9 +35,7 @@ def create_worker_context(
 ) -> WorkerContext:
     """Create a worker's `WorkerContext` with only the features that are always enabled.
 
-    The calling code then adds the configured features. `transaction_layer` is the transaction
-    layer, `registrar_settings` are the registrar's settings, and `timer_c` is Timer C (RFC 3261
-    §16.6).
+    The calling code then adds the configured features. `timer_c` is Timer C (RFC 3261 §16.6).
     """
     worker = WorkerContext(
         transaction_layer,

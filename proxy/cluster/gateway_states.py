@@ -61,9 +61,8 @@ class GatewayStateStore:
     ) -> bool:
         """Write a piece of replicated gateway state, such as a gateway's health.
 
-        `state_type` is the type of state and `gateway_or_node` names the gateway or node that it
-        describes. Return False if the record already had this value. If `TableFull` is raised,
-        nothing has changed.
+        `gateway_or_node` names the gateway or node that it describes. Return False if the record
+        already had this value. If `TableFull` is raised, nothing has changed.
         """
         return self._write_record(
             gateway_state_key(state_type, gateway_or_node),
@@ -124,9 +123,7 @@ class GatewayStateStore:
 
 
 def gateway_state_key(state_type: bytes, gateway_or_node: bytes) -> bytes:
-    """Return the table key for one type of replicated state (`state_type`) of the gateway or node
-    `gateway_or_node`.
-    """
+    """Return the table key for one type of replicated state of a gateway or node."""
     return state_type + b"\0" + gateway_or_node[: bounds.MAX_GATEWAY_URI_BYTES]
 
 

@@ -654,8 +654,7 @@ class Replication:
         )
 
     def grace_period_for_expired_records_s(self, origin_node: int) -> int:
-        """Return how many seconds a record from the node `origin_node` is kept after it has
-        expired.
+        """Return how many seconds a record from `origin_node` is kept after it has expired.
 
         The extra time allows for the offset between that node's clock and the local clock.
         """

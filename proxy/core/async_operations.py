@@ -34,7 +34,7 @@ class AsyncOperationWaiter(Protocol):
     """Interface of an object that is resumed when an asynchronous operation completes."""
 
     def resume(self, operation: AsyncOperation) -> None:
-        """Continue the suspended work, because the awaited operation `operation` has completed."""
+        """Continue the suspended work, because the awaited operation has completed."""
 
 
 class AsyncOperation(TimerOwner):

@@ -165,7 +165,7 @@ class ServerRequest(PolicyRunner):
         self.start(policy)
 
     def is_safe_to_await(self, operation: AsyncOperation) -> bool:
-        """Return True if the policy may await the operation `operation`.
+        """Return True if the policy may await `operation`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
         """

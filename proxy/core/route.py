@@ -150,8 +150,8 @@ def _matches_tracked_dialog(forwarding_state: ForwardingState, dialog_id: bytes)
     The cookie is the signature in this server's Route entry. It is missing if OpenSIPS created the
     dialog, and invalid if the dialog was created under another secret.
 
-    The request is accepted if its Call-ID, both tags and the dialog ID `dialog_id` match the
-    dialog. `dialog_id` may be empty only for a dialog from OpenSIPS.
+    The request is accepted if its Call-ID, both tags and `dialog_id` match the dialog. `dialog_id`
+    may be empty only for a dialog from OpenSIPS.
     """
     tracker = forwarding_state.worker.dialog_tracker
     if tracker is None:

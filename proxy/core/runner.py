@@ -133,7 +133,7 @@ class PolicyRunner(ForkResultHandler):
                 self.coroutine = None
 
     def is_safe_to_await(self, operation: AsyncOperation) -> bool:
-        """Return True if the policy may await the operation `operation`.
+        """Return True if the policy may await `operation`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
         """
@@ -146,7 +146,7 @@ class PolicyRunner(ForkResultHandler):
         return True
 
     def resume(self, operation: AsyncOperation) -> None:
-        """Resume the policy coroutine if it is waiting for the completed operation `operation`."""
+        """Resume the policy coroutine if it is waiting for the operation that has completed."""
         if operation is self.awaited_operation:
             self.awaited_operation = None
             self.resume_policy()
@@ -168,7 +168,7 @@ class PolicyRunner(ForkResultHandler):
         return self.start_operation_timeout(SleepAwaitable(), seconds)
 
     def start_operation_timeout(self, operation: AsyncOperation, seconds: float) -> AsyncOperation:
-        """Start the timeout of the asynchronous operation `operation`, and return the operation.
+        """Start the timeout of an asynchronous operation, and return the operation.
 
         Raise `RequestRejected` (503) if too many operations are pending already.
         """

@@ -204,7 +204,7 @@ def _target_from_replaces(
 def reachable_targets(
     worker: WorkerContext, request: Any, called_uri: bytes, contacts: list[Target]
 ) -> list[Target]:
-    """Return the targets through which the registered contacts `contacts` can be reached.
+    """Return the targets through which the registered contacts can be reached.
 
     A contact that only another node can reach is routed via that node. For a sips: URI, only
     contacts with TLS are used.

@@ -560,8 +560,7 @@ class Dialog:
     # -- internals ----------------------------------------------------------------------------
 
     def _commit(self, mutable_record: bytearray) -> bool:
-        """Write the changed dialog record `mutable_record`; return False if the change must be
-        retried.
+        """Write the changed dialog record; return False if the change must be retried.
 
         False means that another process wrote first, and the record has been reloaded. True means
         that no retry is needed now: the write succeeded, the record no longer exists, or the write
@@ -654,8 +653,8 @@ class Dialog:
         )
 
     def _with_system_clock_adjustment(self, mutable_record: bytearray) -> bytearray:
-        """Return the changed dialog record `mutable_record` with the data that keeps its call
-        duration correct if the system clock is adjusted.
+        """Return the changed dialog record with the data that keeps its call duration correct if
+        the system clock is adjusted.
 
         If `mutable_record` has a new answer time or end time, the total of all clock adjustments so
         far is stored beside that time (see clock_steps.py). A total that `mutable_record` has
@@ -722,9 +721,9 @@ class Dialog:
 
 
 def make_dialog(store: DialogStore, key: bytes, encoded_dialog: bytes, cas_token: int) -> Dialog:
-    """Create the `Dialog` object for the encoded record `encoded_dialog`, which was read from the
-    dialog table under `key`. `cas_token` is the change marker from that read, with which a later
-    write detects concurrent changes.
+    """Create the `Dialog` object for an encoded record that was read from the dialog table under
+    `key`. `cas_token` is the change marker from that read, with which a later write detects
+    concurrent changes.
     """
     dialog = Dialog.__new__(Dialog)
     dialog.store = store

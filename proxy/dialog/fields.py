@@ -64,8 +64,7 @@ def copy_with_optional_field(encoded_dialog: bytes, name: bytes, value: bytes) -
 def mutable_copy_with_optional_field(
     record: bytes, record_size: int, name: bytes, value: bytes
 ) -> bytearray | None:
-    """Return a mutable copy of the record `record` of `record_size` bytes with one optional field
-    set.
+    """Return a mutable copy of a dialog record of `record_size` bytes with one optional field set.
 
     `record` may also be a bytearray. An empty value removes the field. Return None if the field
     already has this value.

@@ -74,8 +74,8 @@ class DialogProfiles:
         unlimited).
 
         Return False if the limit, or this node's share of a gateway's limit, is reached. `key`
-        comes from `make_table_key`. `dialog_id` is the dialog ID, and `dialog_hash` is the hash of
-        the dialog's key in the dialog table.
+        comes from `make_table_key`. `dialog_hash` is the hash of the dialog's key in the dialog
+        table.
         """
         table = self.table
         if not self.uses_gateway_quotas or not key.startswith(_GATEWAY_CALLS_KEY_PREFIX):

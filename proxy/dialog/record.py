@@ -410,8 +410,8 @@ def _checked_string_length(text: bytes) -> int:
 
 
 def end_all_legs(mutable_record: bytearray, reason: int, ended_ms: int) -> None:
-    """Mark a call as ended in the writable dialog record `mutable_record`, together with all its
-    remaining callee legs, including ringing ones.
+    """Mark a call as ended in the writable dialog record, together with all its remaining callee
+    legs, including ringing ones.
     """
     p = mutable_record
     offset = RECORD_HEADER_BYTES

@@ -617,7 +617,7 @@ class DialogCodec(RecordCodec):
         return flags & FLAG_CDR_WRITE_STARTED == 0 or encoded_record[STATE_OFFSET] == STATE_DELETED
 
     def highest_replication_version(self, encoded_record: bytes) -> int:
-        """Return the replication version of the encoded dialog record `encoded_record`."""
+        """Return the replication version of an encoded dialog record."""
         return get_u64(encoded_record, REPLICATION_VERSION_OFFSET)
 
     def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
@@ -657,7 +657,7 @@ class DialogCodec(RecordCodec):
         grace_s: int,
         tombstone_cutoff: int,
     ) -> bytes | None:
-        """Return the dialog record `encoded_record` unchanged, or None if it may be deleted.
+        """Return the dialog record unchanged, or None if it may be deleted.
 
         Only the tombstone of an ended call is deleted, once every node has it. A call whose
         lifetime has expired is not dropped here; the active node ends it.

@@ -207,7 +207,7 @@ class DialogStore:
         return is_waiting and DialogReplicationTimestamps(self.table).is_split_brain(self.wall_ms)
 
     def encode_with_new_version(self, mutable_record: bytearray, previous_version: int) -> bytes:
-        """Return the modified dialog record `mutable_record` as bytes, with a new version number.
+        """Return the modified dialog record as bytes, with a new version number.
 
         The version is higher than `previous_version`, so that replication prefers this record to
         older copies. This node is recorded as the last writer.

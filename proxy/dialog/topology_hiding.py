@@ -151,7 +151,7 @@ def is_dialog_in_b2bua_mode(encoded_dialog: bytes) -> bool:
 
 
 def _read_hiding_field(encoded_dialog: bytes) -> bytes:
-    """Return the serialized topology hiding state from the encoded dialog record `encoded_dialog`.
+    """Return the serialized topology hiding state from the encoded dialog record.
 
     It consists of encoded (callee tag, value) pairs. An empty tag applies to all callees.
     """
@@ -175,7 +175,7 @@ def _parse_hiding_state(
 
 def topology_hiding_state_after_transfer(hiding_state: TopologyHidingState) -> TopologyHidingState:
     """Return the topology hiding state for a party that had none before a transfer bridged it to a
-    call with the state `hiding_state`.
+    call that has `hiding_state`.
 
     The result hides the routes, but does not change the party's Call-ID, tags or CSeq numbers.
     """
@@ -191,8 +191,8 @@ def topology_hiding_state_after_transfer(hiding_state: TopologyHidingState) -> T
 def are_own_record_routes_stored(
     encoded_dialog: bytes, tag: bytes, hiding_state: TopologyHidingState
 ) -> bool:
-    """Return True if the dialog record `encoded_dialog` already has `hiding_state.server_routes`
-    for the callee with the To tag `tag`.
+    """Return True if the dialog record already has `hiding_state.server_routes` for the callee with
+    the To tag `tag`.
 
     These routes are this server's own Record-Route entries, which topology hiding removes from
     messages.
@@ -203,8 +203,8 @@ def are_own_record_routes_stored(
 def encode_topology_hiding_state(
     callee_tag: bytes, hiding_state: TopologyHidingState, call_id: bytes, encoded_dialog: bytes
 ) -> dict[bytes, bytes]:
-    """Return the named fields to add to the dialog record `encoded_dialog` to store a callee's
-    topology hiding state.
+    """Return the named fields to add to the dialog record to store a callee's topology hiding
+    state.
 
     `callee_tag` is the callee's To tag. `call_id` is the masked Call-ID that the callee sees, or
     empty if there is none to store. The result is empty if the record already has the state for

@@ -164,8 +164,8 @@ class DialogTracker:
     ) -> Dialog | None:
         """Return the dialog that an initial INVITE has created, or None.
 
-        `message` is the INVITE or a response to it. The dialog must have the dialog ID `dialog_id`
-        or, if `dialog_id` is empty, belong to the INVITE with the Via branch `branch`.
+        `message` is the INVITE or a response to it. The dialog must have this `dialog_id` or, if
+        that is empty, belong to the INVITE with the Via branch `branch`.
         """
         key = dialog_key(message.call_id, message.from_tag)
         payload, cas_token = self.store.read_record(key)
@@ -220,7 +220,7 @@ class DialogTracker:
         return self.store.remove_record(key, cas_token)
 
     def is_dialog_live(self, dialog_id: bytes, key_hash: int) -> bool:
-        """Return True if the dialog with the 16-byte ID `dialog_id` exists and has not ended.
+        """Return True if the dialog with this 16-byte ID exists and has not ended.
 
         `key_hash` is the hash of the dialog's key, which selects the bucket of the dialog table to
         search.
@@ -332,8 +332,8 @@ class DialogTracker:
 
 def _creation_time_for_replacement(old_record: bytes, dialog_id: bytes, now_ms: int) -> int:
     """Return the creation time in ms for a dialog record that replaces `old_record`. A dialog that
-    keeps its ID `dialog_id` also keeps its creation time. A dialog with a new ID gets the current
-    time, but at least 1 ms more than the old record's.
+    keeps its ID also keeps its creation time. A dialog with a new ID gets the current time, but at
+    least 1 ms more than the old record's.
     """
     created_ms = get_u64(old_record, CREATED_MS_OFFSET)
     return created_ms if read_dialog_id(old_record) == dialog_id else max(created_ms + 1, now_ms)

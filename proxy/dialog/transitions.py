@@ -294,8 +294,8 @@ def _find_reusable_leg(record: bytes) -> int:
 def _mark_answered(
     mutable_record: bytearray, store: DialogStore, status: int, is_cancelled: bool
 ) -> None:
-    """Mark the dialog record `mutable_record` as answered after the first 2xx, and start the timer
-    for the maximum call duration.
+    """Mark the dialog record as answered after the first 2xx, and start the timer for the maximum
+    call duration.
     """
     p = mutable_record
     mutable_record[STATE_OFFSET] = STATE_AWAITING_ACK
@@ -321,8 +321,8 @@ def schedule_next_dialog_timer(mutable_record: bytearray, store: DialogStore) ->
     handle the dialog before its lifetime expires.
 
     An earlier check is needed if the dialog has keepalive pings or another timer. It is also needed
-    if the dialog must be ended because a CANCEL has crossed its 2xx. The record `mutable_record` is
-    changed in place.
+    if the dialog must be ended because a CANCEL has crossed its 2xx. The record is changed in
+    place.
     """
     p = mutable_record
     flags = get_u32(p, FLAGS_OFFSET) & FLAGS_NEEDING_CHECK_BEFORE_EXPIRY
@@ -479,8 +479,8 @@ def mark_leg_answered_without_2xx(
 def mark_dialog_ended(
     mutable_record: bytearray, store: DialogStore, reason: int, ended_ms: int, is_cancelled: bool
 ) -> None:
-    """Mark a call and all its legs as ended in the writable dialog record `mutable_record`. The
-    record stays in the table for a while, so that late messages still match it.
+    """Mark a call and all its legs as ended in the writable dialog record. The record stays in the
+    table for a while, so that late messages still match it.
     """
     p = mutable_record
     end_all_legs(mutable_record, reason, ended_ms)

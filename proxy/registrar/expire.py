@@ -32,7 +32,7 @@ class BindingExpiryCutoffs(NamedTuple):
     tombstone_cutoff: int  # tombstones with lower versions can be dropped
 
     def is_expired(self, expires: int, origin_node: int) -> bool:
-        """Return True if a binding registered on node `origin_node` has expired."""
+        """Return True if a binding registered on `origin_node` has expired."""
         return (
             0
             < expires

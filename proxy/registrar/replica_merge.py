@@ -379,8 +379,7 @@ class BindingsCodec(RecordCodec):
     def encode_delta(self, encoded_record: bytes, static_fields_hash: int) -> bytes:
         """Return a short form of a location record for replicating a registration refresh.
 
-        The record's strings, which the peer already has, are replaced by their hash
-        `static_fields_hash`.
+        The record's strings, which the peer already has, are replaced by their hash.
         """
         p = encoded_record
         end = HEADER_BYTES + p[1] * BINDING_HEADER_BYTES
@@ -395,8 +394,7 @@ class BindingsCodec(RecordCodec):
         return draft.to_bytes()
 
     def expand_delta(self, encoded_record: bytes, local: bytes | None) -> bytes | None:
-        """Rebuild a full location record from the delta record `encoded_record` that a peer has
-        sent.
+        """Rebuild a full location record from a delta record that a peer has sent.
 
         A delta record replicates a registration refresh. It carries a hash in place of the
         bindings' strings. The strings are taken from the local record `local`. Return None if the

@@ -182,8 +182,7 @@ def merge_cached_row_versions(
 ) -> CachedRowVersionsOfAor:
     """Return the rows that the database may hold when it is unknown whether a commit succeeded.
 
-    These are the rows from `before_commit` the SQL transaction together with those expected
-    `after_commit` it.
+    These are the rows from before the SQL transaction together with those expected after it.
     """
     old, new = (before_commit or NO_KNOWN_ROWS), (after_commit or NO_KNOWN_ROWS)
     rows = old.versions_by_row_id
@@ -200,8 +199,7 @@ def merge_database_bindings(
     now: int,
     is_same_binding: Callable[[Binding, Binding], bool],
 ) -> list[Binding] | None:
-    """Merge the bindings `from_database` from the database into an AoR's in-memory bindings
-    `in_memory`.
+    """Merge the bindings from the database into an AoR's in-memory bindings.
 
     Return the merged list, or None if nothing changes. If both have a binding, the newer version
     wins, even if it has expired. A binding that is only in the database is added, unless it has

@@ -91,7 +91,7 @@ def combine_bindings_and_tombstones(
     new_tombstones: list[Binding],
     version: int,
 ) -> list[Binding]:
-    """Return the entries to store for an AoR: the bindings `live_bindings` and the tombstones.
+    """Return the entries to store for an AoR: the live bindings and the tombstones.
 
     The tombstones (removal markers) are the old ones in `previous_entries` plus `new_tombstones`,
     which get the version `version`. A tombstone is omitted if its binding is in `live_bindings`, or

@@ -28,9 +28,7 @@ class KeyValueRecordCodec(RecordCodec):
         return True
 
     def highest_replication_version(self, encoded_record: bytes) -> int:
-        """Return the highest replication version in the encoded script table record
-        `encoded_record`.
-        """
+        """Return the highest replication version in the encoded script table record."""
         return decode_script_table_record(encoded_record).newest_version
 
     def compute_anti_entropy_checksums(self, encoded_record: bytes) -> int:
@@ -66,8 +64,8 @@ class KeyValueRecordCodec(RecordCodec):
         grace_s: int,
         tombstone_cutoff: int,
     ) -> bytes | None:
-        """Return the encoded script table record `encoded_record` unchanged, or None if it expired
-        at least `grace_s` seconds ago.
+        """Return the encoded script table record unchanged, or None if it expired at least
+        `grace_s` seconds ago.
 
         A removed or replaced permanent value leaves a deletion marker, kept until every node has
         it.

@@ -85,7 +85,7 @@ class SharedDatabaseTableCache:
         return self.arena.u32(self._list_offset(table_index) + _LIST_GENERATION_OFFSET)
 
     def publish_rows(self, table_index: int, rows: DatabaseRows) -> None:
-        """Replace the shared copy of a database table (the list at index `table_index`).
+        """Replace the shared copy of a database table.
 
         If the rows do not fit, raise ShmError and keep the old ones.
         """
@@ -112,7 +112,7 @@ class SharedDatabaseTableCache:
             self.arena.unlock(offset)
 
     def read_rows(self, table_index: int) -> tuple[int, list[list[bytes | None]]] | None:
-        """Return the version and rows of the shared database table copy at index `table_index`.
+        """Return the version and rows of the shared database table copy at `table_index`.
 
         Return None if the copy is being replaced or is corrupt.
         """

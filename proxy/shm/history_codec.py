@@ -151,9 +151,7 @@ def _text_offset(event: bytes, field_index: int) -> int:
 
 
 def is_answered_call(encoded_event: bytes) -> bool:
-    """Return True if the encoded history event `encoded_event` is not truncated and describes an
-    answered call.
-    """
+    """Return True if the encoded history event is not truncated and describes an answered call."""
     p = encoded_event
     if len(encoded_event) < _TEXT_FIELDS_OFFSET or len(encoded_event) < _text_offset(
         p, _TEXT_FIELD_COUNT
@@ -187,7 +185,7 @@ def add_answered_call_to_history(ring: EventRing, body: bytes) -> bool:
 def find_similar_recent_events(
     ring: EventRing, encoded_event: bytes, search_depth: int
 ) -> list[tuple[int, bytes]]:
-    """Find recent history events that the encoded event `encoded_event` repeats or duplicates.
+    """Find recent history events that `encoded_event` repeats or duplicates.
 
     Return a list of (position, encoded event). A match has the same kind and parties as
     `encoded_event`. A duplicate also has the same timestamp, and a repeat has the same status code,

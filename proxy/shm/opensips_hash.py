@@ -49,8 +49,7 @@ def opensips_dialog_id(did: bytes, call_id: bytes, hash_table_size: int) -> byte
 
 
 def cluster_wide_dialog_id(local_dialog_id: bytes, cluster_wide_bits: int) -> bytes:
-    """Return a variant of the dialog ID `local_dialog_id` on which all nodes that handle an INVITE
-    agree.
+    """Return a variant of `local_dialog_id` on which all nodes that handle an INVITE agree.
 
     The low 31 bits of `local_dialog_id` are replaced by `cluster_wide_bits`, a number that is equal
     on all nodes. If two nodes handle the same INVITE, a lookup by this ID therefore finds the

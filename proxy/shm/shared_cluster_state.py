@@ -131,9 +131,9 @@ class SharedClusterState:
     def is_this_node_responsible(self, sharing_tag: bytes, owner_node: int) -> bool:
         """Return True if this node, rather than a peer, must act on a replicated record.
 
-        An example is sending NAT keepalives for a binding. If the record's sharing tag
-        `sharing_tag` is configured here, the node that is active for that tag is responsible.
-        Otherwise the node with the ID `owner_node` is.
+        An example is sending NAT keepalives for a binding. If the record's sharing tag is
+        configured here, the node that is active for that tag is responsible. Otherwise the node
+        with the ID `owner_node` is.
         """
         offset = self.offset_by_sharing_tag.get(sharing_tag)
         if offset is None:

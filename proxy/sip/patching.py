@@ -285,8 +285,8 @@ class MessageEdits:
         return 0
 
     def apply(self, output_buffer: BytesBuilder, message: Message) -> bytes:
-        """Append the message's headers and body to the buffer `output_buffer` with all edits
-        applied, and return the resulting bytes.
+        """Append the message's headers and body to `output_buffer` with all edits applied, and
+        return the resulting bytes.
         """
         data = message.data
         copied_end = message.first_line_end

@@ -25,8 +25,8 @@ class RecordCodec:
         raise NotImplementedError
 
     def highest_replication_version(self, encoded_record: bytes) -> int:
-        """Return the highest replication version in the encoded record `encoded_record`. A record
-        can have several, for example one for each binding of an AoR.
+        """Return the highest replication version in an encoded record. A record can have several,
+        for example one for each binding of an AoR.
         """
         raise NotImplementedError
 
@@ -59,8 +59,7 @@ class RecordCodec:
         """Return a shortened form of a changed record, to reduce replication traffic.
 
         It omits the record's static part, the data that most changes leave untouched, and carries
-        that part's hash `static_fields_hash` instead. Only peers that already have the static part
-        can use it.
+        that part's hash instead. Only peers that already have the static part can use it.
         """
         return encoded_record
 

@@ -139,9 +139,9 @@ class ScriptTableReplicationAdapter(ReplicationAdapter):
     def write_merged_record(
         self, key: bytes, cas_token: int, previous_record: bytes | None, merged_record: bytes
     ) -> bool:
-        """Store a peer's record `merged_record` in one of the policy's key-value tables. Return
-        False if the local record has changed since it was read, or if this node has no such table.
-        If the record is a ban of a source address, the ban takes effect at once.
+        """Store a record that was merged with a peer's copy in one of the policy's key-value
+        tables. Return False if the local record has changed since it was read, or if this node has
+        no such table. If the record is a ban of a source address, the ban takes effect at once.
         """
         table = self.table_for_key(key)
         is_committed = table is not None and write_record_evicting_if_full(

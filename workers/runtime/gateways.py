@@ -198,8 +198,8 @@ def carrier_account_settings(gateway: GatewayEntry) -> dict[str, Any]:
 def gateway_entry_from_settings(
     name: str, gateway_settings: settings.GatewaySettings
 ) -> GatewayEntry:
-    """Convert the settings `gateway_settings` of the gateway `name` in a `[gateways]` section to a
-    `GatewayEntry`, the gateway definition used at run time.
+    """Convert the settings of the gateway `name` in a `[gateways]` section to a `GatewayEntry`, the
+    gateway definition used at run time.
     """
     user, uri = gateway_settings.username, parse_uri(gateway_settings.uri.encode())
     default_aor = "sip:" + f"{user}@" * bool(user) + uri.host.decode()

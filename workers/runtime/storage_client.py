@@ -145,8 +145,8 @@ class StorageClient:
     def query(
         self, kind: int, fields: FieldValues, result_future: AsyncOperation, timeout_s: float = 0.0
     ) -> None:
-        """Send a database query to the storage process. The future `result_future` receives a
-        `StorageResult`, or `TIMED_OUT`.
+        """Send a database query to the storage process. `result_future` receives a `StorageResult`,
+        or `TIMED_OUT`.
 
         `timeout_s` is the time limit; 0 means the configured timeout. The result is
         `STORAGE_UNAVAILABLE_RESULT` if storage is not in use.

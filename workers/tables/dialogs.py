@@ -146,8 +146,7 @@ def add_dialog_to_profiles(
     """Count a dialog in each dialog profile that its record lists; return the number of profiles.
 
     A dialog is never counted twice in a profile. Profiles that are not in `configured_profiles` are
-    skipped. `dialog_id` is the dialog ID, and `dialog_key_hash` is the hash of the dialog's key in
-    the dialog table.
+    skipped. `dialog_key_hash` is the hash of the dialog's key in the dialog table.
     """
     membership_count = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():

@@ -16,8 +16,8 @@ PBX_ADDRESSES: Final = ("127.0.0.1", *(f"127.0.9.{number}" for number in range(1
 
 
 def example_provider_policy_source(extra_python_line: str = "", uses_lcr: bool = False) -> str:
-    """Return the example provider policy, with the Python `extra_python_line` executed before each
-    call is routed.
+    """Return the example provider policy, with `extra_python_line` executed before each call is
+    routed.
 
     With `uses_lcr`, the carriers are selected by the rules in `dr_rules`.
     """

@@ -233,8 +233,8 @@ class Headers:
 def create_headers_view(
     forwarding_state: ForwardingState | None, reply: Reply | None, received_message: Message | None
 ) -> Headers:
-    """Create the `sipherd.Headers` object for a request being forwarded (`relay`), a response being
-    forwarded (`reply`) or a read-only message (`received_message`).
+    """Create the `sipherd.Headers` object for a request being forwarded (`forwarding_state`), a
+    response being forwarded (`reply`) or a read-only message (`received_message`).
     """
     view = Headers.__new__(Headers)
     view._forwarded_request = forwarding_state

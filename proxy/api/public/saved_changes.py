@@ -63,8 +63,7 @@ def checkpoint_request_changes(
 ) -> SavedChanges:
     """Return a checkpoint of the policy's changes to a request, for `roll_back_request_changes`.
 
-    `relay` is the request's forwarding state, which holds the changes. `received_request` is the
-    request as it arrived.
+    `forwarding_state` holds the changes. `received_request` is the request as it arrived.
     """
     changes = forwarding_state.pending_header_changes
     saved = SavedChanges.__new__(SavedChanges)
@@ -82,7 +81,7 @@ def roll_back_request_changes(
     checkpoint: SavedChanges,
     target: Target | None,
 ) -> bytes:
-    """Undo the policy's header and body changes since the checkpoint `checkpoint`.
+    """Undo the policy's header and body changes since `checkpoint`.
 
     Return the Request-URI as it was at the checkpoint.
 

@@ -92,7 +92,7 @@ def _flow_token_mac(
     signer: BranchAndRouteSigner, call_id: bytes, contact: bytes, nat_address: bytes
 ) -> int:
     """Return the message authentication code (MAC) of a flow token. It covers the Call-ID, the host
-    and port of the Contact, and the party's NAT address `nat_address`.
+    and port of the Contact, and the party's NAT address.
     """
     p = contact
     size = len(contact)

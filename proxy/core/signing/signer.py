@@ -157,7 +157,7 @@ class BranchAndRouteSigner:
         """Return the signature (cookie) that this server puts into its Record-Route for a dialog.
 
         It proves that an in-dialog request belongs to a call routed here, and authenticates the
-        dialog ID `dialog_id`.
+        dialog ID.
         """
         return _hex16(self._route_signature_mac(call_id, caller_tag, dialog_id))
 
@@ -184,8 +184,7 @@ class BranchAndRouteSigner:
     def flow_token_mac(self, call_id: bytes, host: bytes, port: int, nat_address: bytes) -> int:
         """Return the MAC that signs a flow token.
 
-        It binds a Contact's host and port to the party's real address `nat_address`, for one
-        Call-ID.
+        It binds a Contact's host and port to the party's NAT address, for one Call-ID.
         """
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)

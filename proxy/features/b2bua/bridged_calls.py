@@ -95,8 +95,8 @@ class BridgedCalls:
         return True
 
     def final_status_of_ended_call(self, dialog_key: bytes) -> bytes:
-        """Return the final status and reason phrase of the ended call with the dialog key
-        `dialog_key`. The result is empty if the call is still live or unknown.
+        """Return the final status and reason phrase of an ended call. The result is empty if the
+        call is still live or unknown.
         """
         dialog = self.load_dialog(dialog_key)
         if dialog is None or dialog.is_live:
@@ -166,9 +166,8 @@ class BridgedCalls:
     def build_ack(
         self, call_party: CallPartyReference, cseq: int, body: bytes
     ) -> AckRequest | None:
-        """Build the ACK for the 2xx of the party `call_party`, with the SDP `body`. Return None if
-        no ACK has to be sent, for example because the call is gone or the party is this server
-        itself.
+        """Build the ACK for the 2xx of `call_party`, with the SDP `body`. Return None if no ACK has
+        to be sent, for example because the call is gone or the party is this server itself.
         """
         party, to_caller = self.find_party(call_party), call_party.is_caller
         if party is None:

@@ -80,8 +80,8 @@ class MusicOnHold(TimerOwner):
     def defer_if_reinvite_pending(self, callback: Callable[[], None]) -> bool:
         """Postpone a transfer step while a re-INVITE to the transferee is pending.
 
-        Return True if the callback `callback` was queued to run after that re-INVITE, and False if
-        the step can be taken now.
+        Return True if `callback` was queued to run after that re-INVITE, and False if the step can
+        be taken now.
         """
         if self.is_reinvite_pending:
             self.callbacks_after_reinvite.append(callback)

@@ -45,8 +45,8 @@ class SplitBrainCallProber:
         brain.
 
         Some of the counted calls may have ended through the unreachable peer, so all calls in the
-        dialog profile `profile_name` with the value `profile_value` are pinged. The INVITE is
-        dropped meanwhile, and its retransmission is checked against the corrected count.
+        dialog profile with this name and value are pinged. The INVITE is dropped meanwhile, and its
+        retransmission is checked against the corrected count.
 
         Nothing happens outside a split brain. A gateway's call limit is not rechecked, because the
         call can use the next gateway.

@@ -75,8 +75,7 @@ class ChallengingGatewayByCallId:
         self._gateway_by_call_id_hash[hash(call_id)] = gateway.name
 
     def pop_challenging_gateway(self, call_id: bytes, gateway_set: GatewaySet) -> Gateway | None:
-        """Return the gateway of the set `gateway_set` that challenged this Call-ID, and remove the
-        entry.
+        """Return the gateway of a set that challenged this Call-ID, and remove the entry.
 
         The result is None if none of them did.
         """

@@ -167,8 +167,8 @@ class Gateways(Feature):
         hash_key: str | bytes | None,
         load_balancer_resource: str,
     ) -> GatewaySelector:
-        """Return the selector that yields the gateways of the set `gateway_set` in the order in
-        which one request tries them. Requests with the same `hash_key` get the same order.
+        """Return the selector that yields the gateways of a set in the order in which one request
+        tries them. Requests with the same `hash_key` get the same order.
         """
         calls = (
             partial(self.approximate_active_calls, worker, load_balancer_resource)

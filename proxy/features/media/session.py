@@ -115,10 +115,8 @@ class MediaSession:
         return tag in self.sdp_by_tag and other_tag in self.sdp_by_tag
 
     def media_address_family(self, party_tag: bytes, signalling_address: Address | None) -> str:
-        """Return "IP4" or "IP6" for the media of the party with the tag `party_tag`, from its SDP.
-        If no SDP tells, the party's signalling address `signalling_address` decides; without that,
-        the result is
-        "".
+        """Return "IP4" or "IP6" for the media of the party with this From or To tag, from its SDP.
+        If no SDP tells, the party's signalling address decides; without that, the result is "".
         """
         match = (
             _ADDRESS_FAMILY_PATTERN.search(self.sdp_by_tag[party_tag].received_sdp)

@@ -50,9 +50,9 @@ class AuthenticationService:
     def sign(
         self, request: ProxyRequest, attestation_level: str, origid: str, allow_div_passport: bool
     ) -> SigningResult:
-        """Sign a call for STIR/SHAKEN. An unsigned request gets a `shaken` PASSporT with the
-        attestation `attestation_level`. An already signed request that is forwarded to another
-        number gets a `div` (diversion) PASSporT.
+        """Sign a call for STIR/SHAKEN. An unsigned request gets a `shaken` PASSporT with the given
+        attestation level. An already signed request that is forwarded to another number gets a
+        `div` (diversion) PASSporT.
 
         `allow_div_passport` is False if the received PASSporTs have failed verification.
         """

@@ -249,8 +249,8 @@ def state_inside_if_branch(
 ) -> DataFlowState:
     """Return what is known about the request inside one branch of an `if` statement.
 
-    The result keeps only the kinds of request for which the condition `condition` can have the
-    truth value `condition_value`.
+    The result keeps only the kinds of request for which `condition` can evaluate to
+    `condition_value`.
     """
     methods = methods_tested_by_condition(condition, defines)
     if methods is not None:

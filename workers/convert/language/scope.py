@@ -442,7 +442,7 @@ class TranslationScope:
         """Return what is known about the request inside one branch of an `if` statement.
 
         `state_before` is the state before the `if`. The result keeps only the kinds of request for
-        which the condition `condition` can have the truth value `condition_value`.
+        which `condition` can evaluate to `condition_value`.
         """
         if self.current_function.routing_phase == ROUTING_PHASE_REPLY and any(
             isinstance(item, FunctionCall) and item.name == "has_totag"

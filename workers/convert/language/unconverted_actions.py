@@ -85,9 +85,9 @@ def _tested_methods(test: Expression) -> set[str] | None:
 def condition_matches_sip_method(
     condition: Expression, method: str, condition_value: bool = True
 ) -> bool:
-    """Return True if the script condition `condition` checks for `method` and can be true for such
-    a request. With `condition_value=False`, return True if it can be false for one, so that the
-    `else` block runs.
+    """Return True if a script condition checks for `method` and can be true for such a request.
+    With `condition_value=False`, return True if it can be false for one, so that the `else` block
+    runs.
     """
     if isinstance(condition, UnaryOperation) and condition.operator == "!":
         return condition_matches_sip_method(condition.operand, method, not condition_value)

@@ -69,8 +69,8 @@ def equals(left: Any, right: Any) -> bool:
 
 
 def compare(left: Any, operator_symbol: str, right: Any) -> bool:
-    """Compare two values with the operator `operator_symbol`, such as "==" or "<=", by OpenSIPS'
-    rules: strings ignore case, and null equals only null.
+    """Compare two values with an operator, such as "==" or "<=", by OpenSIPS' rules: strings ignore
+    case, and null equals only null.
     """
     if left is None or right is None:
         return operator_symbol == "==" and left is right
