@@ -10,7 +10,8 @@ import pytest
 from sipherd import SqlResult
 from tests.support.convert.conversion import convert_text, lint_errors
 from workers.convert.output.report import VERDICT_CONVERTED, VERDICT_NOTHING_TO_DO
-from workers.convert.runtime.values import sql_column
+from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
+from workers.convert.runtime.values import FUNCTIONS_WITH_SIDE_EFFECTS, sql_column
 from workers.testing.policy_kit import PolicyKit, credentials
 
 KAMAILIO = 'alias=example.com\nloadmodule "kex.so"\n%s\nrequest_route {\n%s\n}\n'
@@ -412,3 +413,7 @@ def test_avp_in_a_reply_route_needs_onreply_avp_mode(tmp_path, mode, is_reported
     script = '$avp(a) = 1; t_on_reply("r"); t_relay(); }\nonreply_route[r] { $var(a) = $avp(a);'
     found = decisions(tmp_path, OPENSIPS, script, f'modparam("tm", "onreply_avp_mode", {mode})')
     assert ("hides the request's AVPs" in found) == is_reported
+
+
+def test_list_of_helpers_with_side_effects_has_no_outdated_name():
+    assert SOURCE_BY_HELPER_FUNCTION.keys() >= FUNCTIONS_WITH_SIDE_EFFECTS

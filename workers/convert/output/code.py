@@ -73,12 +73,7 @@ _SIDE_EFFECT_OR_CALL_PATTERN: Final = re.compile(
 # Functions and methods that only compute a value. Code that calls any other is never dropped.
 _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
     [
-        *filter(
-            re.compile(
-                "(?!set_|push_|add_|delete_|create_|change_|increment_|substitute_in)"
-            ).match,
-            functions_defined_in_module(values),
-        ),
+        *functions_defined_in_module(values).keys() - values.FUNCTIONS_WITH_SIDE_EFFECTS,
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
             " auth_failure_code failure_status is_timeout port_of find_contacts is_first_hop"

@@ -20,6 +20,13 @@ if TYPE_CHECKING:
     # defined by the converted policy
     IS_KAMAILIO = HAS_ESCAPES = True
 
+# The converter omits a call of any other function in this module if its result is unused.
+FUNCTIONS_WITH_SIDE_EFFECTS = frozenset({
+    "change_user", "create_dialog", "delete_avp", "increment_table_entry", "push_avp",
+    "set_dialog_variable", "set_table_entry", "set_var", "set_xavp", "store_in_dialog",
+    "substitute_in_avp",
+})  # fmt: skip
+
 
 def to_str_or_empty(value: Any) -> str:
     """Convert a value to a string; null becomes ""."""
