@@ -163,9 +163,10 @@ class ProvisioningEndToEndTest:
         self._expect_on_all_nodes("bob got bob", self._dial_and_describe_outcome, "bob")
         self._expect_on_all_nodes("alice got alice", self._dial_and_describe_outcome, "alice")
         self.api.request_and_assert_status(204, "DELETE", f"users/{_ALICE_AOR}")
-        self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "third")
         self._expect_on_all_nodes("404", self._dial_and_describe_outcome, "alice")
         self._expect_on_all_nodes("404", self._dial_and_describe_outcome, _DID_PHONE_NUMBER)
+        # Last, because a REGISTER that reaches a peer before the deletion does creates a binding.
+        self._expect_on_all_nodes(False, self._can_register, _ALICE_AOR, "third")
 
     def _expect_on_all_nodes(
         self, expected: object, probe: Callable[..., object], *values: str
