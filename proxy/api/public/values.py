@@ -570,6 +570,8 @@ def parse_and_validate_target_uri(uri: Uri | str) -> InternalUri:
     # "pbx.example.com:5060" is a valid absolute URI
     if not parsed.is_sip and parsed.scheme not in _NON_SIP_TARGET_SCHEMES:
         raise ValueError(f'a target must start with "sip:", "sips:", "tel:" or "urn:": {uri!r}')
+    if not parsed.user and isinstance(uri, str) and uri.startswith(("sip:@", "sips:@")):
+        raise ValueError(f'the user part before "@" is empty: {uri!r}')
     return parsed
 
 

@@ -466,3 +466,13 @@ def test_log_shows_the_current_request_uri(tmp_path, lines, told):
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     call(kit, "sip:bob@127.0.0.1")
     assert told in " ".join(kit.log)
+
+
+@pytest.mark.parametrize(
+    "assignment", ["$rd = $avp(a);", "$ru = $avp(a);", '$ru = "sip:" + $avp(a) + "@192.0.2.8";']
+)
+def test_request_with_an_empty_host_user_or_uri_is_not_relayed(tmp_path, assignment):
+    script = f'if ($sp) $avp(a) = ""; {assignment} t_relay();'
+    kit = converted_kit(tmp_path, "#!KAMAILIO\n" + ROUTE.format(script))
+    (sent,) = kit.request("MESSAGE", "sip:1@192.0.2.9")
+    assert sent.message.status == 500

@@ -206,12 +206,8 @@ def _convert_consume_credentials(scope: TranslationScope, call: FunctionCall) ->
 
 
 def _convert_has_credentials(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
-    realm = translate_argument_to_str(scope, call).as_parenthesized_operand(
-        COMPARISON_PRECEDENCE + 1
-    )
-    return PythonExpression(
-        f'credentials_field(request, "realm") == {realm}', BOOL_TYPE, COMPARISON_PRECEDENCE
-    )
+    realm = translate_argument_to_str(scope, call).text
+    return PythonExpression(f"has_credentials(request, {realm})", BOOL_TYPE)
 
 
 def _convert_check_identity(scope: TranslationScope, call: FunctionCall) -> PythonExpression:

@@ -107,6 +107,13 @@ def _build_uri_assignment(uri: str) -> str:
     )
 
 
+def _as_optional_str(code: PythonExpression) -> str:
+    """Return Python code for the value of `code` as a str, or as None if it is null."""
+    if code.kind not in NULLABLE_TYPES:
+        return as_str(code).text
+    return code.text if code.kind == OPTIONAL_STR_TYPE else f"apply_unless_null({code.text}, str)"
+
+
 def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
     _emit_new_target_mark(scope)
     if variable.variable_class == "rU":
@@ -114,12 +121,13 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
             scope.add_report_note("the original rejects a number for $rU; here it is assigned")
         _emit_uri_change(scope, f"change_user(request, {as_str(code).text})")
     elif variable.variable_class == "rd":
-        _emit_host_change(scope, as_str(code), "request.uri.port")
+        _emit_host_change(scope, code, "request.uri.port")
     elif variable.variable_class == "rp":
         _emit_uri_change(scope, f"change_port(request, {as_int(code).text})")
     else:
-        uri = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
-        uri += " or request.uri" * (code.kind in NULLABLE_TYPES)  # null leaves the URI as it is
+        uri = _as_optional_str(code)
+        if code.kind in NULLABLE_TYPES:  # null leaves the URI as it is, and so does "" in OpenSIPS
+            uri = f"if_null({uri}, request.uri)" if scope.is_kamailio else f"{uri} or request.uri"
         if re.match(r"str\(request\.uri\) \+ .@", uri):
             scope.add_report_note("build the URI in a variable: an incomplete one may give 500")
         _emit_uri_change(scope, _build_uri_assignment(uri))
@@ -127,11 +135,12 @@ def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonE
 
 def _emit_host_change(scope: TranslationScope, host: PythonExpression, port: str) -> None:
     """Emit code that changes the Request-URI's host. `port` is used if `host` includes no port."""
-    _emit_uri_change(scope, f"change_host(request, {host.text}{port and f', {port}'})")
+    _emit_uri_change(scope, f"change_host(request, {_as_optional_str(host)}{port and f', {port}'})")
 
 
 def _convert_change_user(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `strip(2)`, `strip_tail(2)`, `prefix("+")` and `rewriteuser("100")`."""
+    _emit_new_target_mark(scope)
     value = translate_argument(scope, call.arguments[0])
     if call.name == "strip":
         user = f"{_RURI_USER_EXPRESSION}[{as_int(value).text}:]"
@@ -159,7 +168,7 @@ def _convert_change_host(scope: TranslationScope, call: FunctionCall) -> PythonE
         port = as_int(translate_argument(scope, call.arguments[0])).text
         return _emit_uri_change(scope, f"change_port(request, {port})")
     port = "" if "port" in call.name else "request.uri.port"
-    _emit_host_change(scope, translate_argument_to_str(scope, call), port)
+    _emit_host_change(scope, translate_argument(scope, call.arguments[0]), port)
     return TRUE_LITERAL
 
 

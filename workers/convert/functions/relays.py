@@ -117,6 +117,8 @@ def _convert_relay(scope: TranslationScope, call: FunctionCall) -> PythonExpress
     if is_allowed == FALSE_LITERAL:
         scope.skip_statement("Kamailio does not relay again to an unchanged destination")
         return FALSE_LITERAL
+    if is_allowed == TRUE_LITERAL:
+        _report_inherited_branch_changes(scope)
     report_ignored_auth_failure(scope)
     _record_ack_differences(scope, next_hop)
     _emit_preloaded_route_removal(scope)
@@ -157,6 +159,16 @@ def _convert_relay(scope: TranslationScope, call: FunctionCall) -> PythonExpress
         ],
     )
     return is_allowed
+
+
+def _report_inherited_branch_changes(scope: TranslationScope) -> None:
+    """Report a second relay in the request route, if a branch route may have run for the first."""
+    if (
+        scope.routing_phase == ROUTING_PHASE_REQUEST
+        and scope.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED)
+        and scope.is_variable_assigned("on_branch")
+    ):
+        scope.add_report_note("a second relay keeps the changes of the first one's branch_route")
 
 
 def _record_ack_differences(scope: TranslationScope, next_hop: str) -> None:
@@ -243,6 +255,8 @@ def _build_can_relay_again_condition(scope: TranslationScope) -> PythonExpressio
         if changed & relayed:
             scope.add_report_note("a request that is already relayed gets no further branch")
         return negate_expression(scope.read_variable("relayed"))
+    if changed and with_fact(NO_NEW_TARGET_SINCE_RELAY_FACT):
+        scope.add_report_note("Kamailio relays again only if the destination has changed")
     if not changed and with_fact(DataFlowFact.MULTIPLE_BRANCHES):
         scope.add_report_note("Kamailio relays only the new branches; here the first is repeated")
     return TRUE_LITERAL if changed or with_fact(DataFlowFact.MULTIPLE_BRANCHES) else FALSE_LITERAL

@@ -7,9 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from workers.convert.language.scope import ROUTING_PHASE_REPLY, TranslationScope
-from workers.convert.language.variables import translate_format_string
+from workers.convert.language.variables import NULL_AS_EMPTY_TRANSFORMATION, translate_format_string
 from workers.convert.output.code import PythonExpression, as_str, str_literal_value
 from workers.convert.script.grammar import (
+    BinaryOperation,
     Expression,
     FunctionCall,
     Literal,
@@ -84,7 +85,20 @@ def literal_text(scope: TranslationScope, value: Expression) -> str:
 
     A name defined by the preprocessor (`#!define`) is replaced by its value.
     """
+    if isinstance(value, BinaryOperation):
+        value = _with_null_operands_as_empty(value)
     return expression_text(value, scope.defines)
+
+
+def _with_null_operands_as_empty(value: Expression) -> Expression:
+    """Mark the variables in a concatenation, so that null stays empty in the resulting string."""
+    if isinstance(value, BinaryOperation) and value.operator == "+":
+        left, right = map(_with_null_operands_as_empty, (value.left, value.right))
+        return BinaryOperation("+", left, right)
+    if isinstance(value, Variable) and "{" not in value.text:  # a failed transformation is empty
+        name = value.text[2:-1] if value.text.startswith("$(") else value.text[1:]
+        return Variable(f"$({name}{{{NULL_AS_EMPTY_TRANSFORMATION}}})")
+    return value
 
 
 def argument_text(scope: TranslationScope, call: FunctionCall, index: int = 0) -> str:

@@ -61,6 +61,8 @@ def translate_call(scope: TranslationScope, call: FunctionCall) -> PythonExpress
     if call.name == "msg_apply_changes":
         added_headers = scope.flow_state.facts_with_prefix(messages.STATE_HEADER_ADDED_PREFIX)
         scope.update_data_flow_facts(DataFlowFact.MSG_APPLY_CHANGES_CALLED, removed=added_headers)
+        if scope.may_data_flow_fact_hold(DataFlowFact.REPLY_HEADERS_ADDED):
+            scope.emit_line('request.values.pop("reply_headers", None)', "as Kamailio does")
     outer = scope.return_code_before_current_call
     scope.return_code_before_current_call = scope.return_code
     scope.return_code = None

@@ -166,7 +166,7 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         scope.flow_state = after
     elif may_act:
         scope.emit_side_effects(code)
-    else:
+    elif len(scope.emitted_nodes) == nodes:  # otherwise the test has emitted code that stays
         del scope.report.verdicts_with_line_ranges[notes]
         for name in read_by_test:
             usage = scope.current_function.variable_usage[name]

@@ -195,8 +195,9 @@ class RouteTranslator(TranslationScope):
             return
         assumed = "before" if self.script.assumes_opensips_older_than_3_1() else "since"
         text = (
-            "before OpenSIPS 3.1, this route starts with the last attempt's Request-URI, and since"
-            f" then with the received one. The policy works as {assumed} 3.1: see IS_OLD_OPENSIPS"
+            "before OpenSIPS 3.1, this route starts with the last attempt's Request-URI and any"
+            " forced socket, and since then with the received ones."
+            f" The policy works as {assumed} 3.1: see IS_OLD_OPENSIPS"
         )
         row = failure_route.first_line
         self.report.record_verdict(row, row, VERDICT_NEEDS_DECISION, text)

@@ -100,14 +100,18 @@ def change_port(request: sipherd.Request, port: int) -> None:
         request.change_uri(port=port)
 
 
-def change_host(request: sipherd.Request, text: str, port: int | None = None) -> None:
+def change_host(request: sipherd.Request, text: str | None, port: int | None = None) -> None:
     """Set the Request-URI's host from `text`, which has the form `host[:port][;params]`. `port` is
-    used if `text` has no port.
+    used if `text` has no port. Null changes nothing. An empty host raises ValueError, because the
+    request would otherwise go to the host that the caller chose.
     """
+    if text is None:
+        return
     text, semicolon, added = text.partition(";")
+    if not text:
+        raise ValueError("the new host of the Request-URI is empty")
     match = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]+)", text)
-    if text:
-        request.change_uri(host=match[1] if match else text, port=int(match[2]) if match else port)
+    request.change_uri(host=match[1] if match else text, port=int(match[2]) if match else port)
     if semicolon or "maddr" in request.uri.params:
         address = re.sub(r"^((?:.*@)?[^;]*).*", r"\1", str(request.uri))
         request.uri = append_uri_params(address + semicolon + added, request.uri)
@@ -387,7 +391,7 @@ async def run_failure_route(request: sipherd.Request, route: Any, result: Any) -
     else:  # before version 3.1, OpenSIPS keeps the Request-URI of the last attempt
         request.uri = last_uri if IS_OLD_OPENSIPS else request.original_uri
         values["destination"] = None
-    values["socket"] = values["first_socket"]  # both servers default to that of the first branch
+    values["socket"] = values["first_socket"] if IS_KAMAILIO or IS_OLD_OPENSIPS else None
     values["last_target"] = request.uri, values["destination"]
     values.setdefault("attempts", []).append(result)
     outer, values["failure"] = values.get("failure"), result

@@ -298,6 +298,15 @@ def credentials_field(request: sipherd.Request, name: str) -> str | None:
     return fields.get(name) if IS_KAMAILIO else fields.get(name) or None
 
 
+def has_credentials(request: sipherd.Request, realm: str) -> bool:
+    """Return True if any of the request's digest credentials are for `realm`."""
+    headers = request.received.headers
+    lines = headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
+    return any(
+        ("realm", realm.lower()) in params_of(line[len("Digest") :].lower(), ",") for line in lines
+    )
+
+
 def format_ha1_as_password(value: Any) -> str:
     """Prefix a hexadecimal HA1 hash with "0x", so that `authorize()` accepts it in place of a
     password. If `value` is not such a hash, return "", which never authenticates.

@@ -49,6 +49,7 @@ ANYWHERE = (
 ON_REQUESTS = (
     *('$rU = "N00";', 'prefix("N");', '$rd = "192.0.2.5N";', '$ru = "sip:N00@192.0.2.5N";'),
     *('$du = "sip:192.0.2.5N";', "$du = $null;", '$rU = $rU + "N";', 'rewritehost("192.0.2.5N");'),
+    *('setuser("N00");', "$rd = $hdr(X-None);"),
 )
 BEFORE_RELAY = (
     *('t_on_failure("F1");', 't_on_failure("F2");', 't_on_branch("B1");', 't_on_branch("B2");'),
@@ -60,7 +61,13 @@ RESET = '$var(a) = 0; $var(s) = "s0";'
 SHOW_EXPRESSION = 'append_hf("X-M: $var(e)\\r\\n");'
 RELAY = "t_relay(); exit;"
 ACTIONS = {
-    "request": (*ANYWHERE, *ON_REQUESTS, *BEFORE_RELAY, 'append_to_reply("X-M: <V>\\r\\n");'),
+    "request": (
+        *ANYWHERE,
+        *ON_REQUESTS,
+        *BEFORE_RELAY,
+        'append_to_reply("X-M: <V>\\r\\n");',
+        'append_to_reply("X-M: <" + V + ">\\r\\n");',
+    ),
     "failure": (
         'append_hf("X-M: $T_reply_code\\r\\n");',
         *ANYWHERE,
@@ -89,6 +96,7 @@ OWN_CONDITIONS = {
 }
 RESPONSES = ("180 200", "486", "503", "180 404", "183 200", "603", "180")
 OPENSIPS_SYNTAX = {
+    r'" \+ (\S+) \+ ">': r"\1>",
     r"\$null": "NULL",
     r"\bmethod ==": "$rm ==",
     r"\buri =~": "$ru =~",
@@ -118,7 +126,7 @@ class ScriptGenerator:
 
     def fill(self, templates: tuple[str, ...]) -> str:
         """Return one of the templates, with its placeholders replaced."""
-        text = self.random.choice(templates).replace("<V>", f"<{self.random.choice(VALUES)}>")
+        text = re.sub(r"\bV\b", self.random.choice(VALUES), self.random.choice(templates))
         text = re.sub(r"M(?![A-Z])", lambda _: str(next(self.marks)), text)
         return re.sub(r"N(?![A-Z])", lambda _: self.random.choice("123"), text)
 
@@ -150,8 +158,14 @@ class ScriptGenerator:
     def statement(self, kind: str, depth: int, ends: tuple[str, ...]) -> Iterator[str]:
         """Yield the lines of one statement."""
         forms = ("", "", "", "", "if", "if", "else", "switch", "call", "while", "expression")
-        form = self.random.choice(forms)
-        if form == "expression":
+        form = self.random.choice((*forms, "result"))
+        if form == "result":  # a call in a condition, whose block needs no code
+            calls = [each[:-1] for each in ACTIONS[kind] if re.match(r"\w+_hf|t_on_branch", each)]
+            if kind == "request":
+                calls += ["t_relay()", *(f"route({each})" for each in self.callable)] * 2
+            guard = self.random.choice(("", f"({self.condition(kind, 0)}) && "))
+            yield f'if ({guard}!{self.fill(tuple(calls))}) xdbg("failed");'
+        elif form == "expression":
             yield f"$var(e) = {self.expression()}; " + self.fill((SHOW_EXPRESSION,))
         elif form == "call" and self.callable and kind == "request":
             yield f"route({self.random.choice(self.callable)});"
