@@ -137,8 +137,17 @@ def test_report_says_that_kamailios_acc_table_needs_a_duration_column(tmp_path):
     assert "`duration`" in " ".join(convert(tmp_path, head, "setflag(1);").general_notes)
 
 
-@pytest.mark.parametrize("line", ['#!subst "/DB_PASSWORD_RW/s3cr3t/g"', "#!define DBPASS s3cr3t"])
-def test_report_hides_a_password_in_a_preprocessor_line(tmp_path, line):
+@pytest.mark.parametrize(
+    "line",
+    [
+        '#!subst "/DB_PASSWORD_RW/s3cr3t/g"',
+        "#!define DBPASS s3cr3t",
+        '#!define NONCE "s3cr3t"\nmodparam("auth", "secret", NONCE)',
+        '#!subst "/LOGIN/s3cr3t/"\nmodparam("usrloc", "db_url", "mysql://u:LOGIN@h/d")',
+        'route[UNUSED] { $var(k) = "-----BEGIN PRIVATE KEY-----\ns3cr3t\n-----END"; }',
+    ],
+)
+def test_report_hides_passwords_and_private_keys(tmp_path, line):
     report = convert(tmp_path, f"{KAMAILIO}{line}\n", "").output_text_by_file_name["convert.txt"]
     assert line[:14] in report
     assert "s3cr3t" not in report

@@ -128,12 +128,15 @@ def format_conversion_summary(
     return "The conversion is complete: no line needs a decision"
 
 
-# A password in a URL, or the value of a parameter or preprocessor name that holds one.
-_PASSWORD_PATTERN: Final = re.compile(
+# A password in a URL, the value of a parameter that holds one, or a private key. Each match has one
+# group, with the text before the secret.
+_SECRET_PATTERN: Final = re.compile(
     r"((?::[\w.-]+|//[\w.-]*):)[^\s\"',)]+(?=@)"
     r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
-    r"|(?i:(!(?:subst\w*|\w*define)\s+\W*\w*(?:pass|pwd|secret)\w*[^\w\n]))[^\n]+"
+    r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"\s*,\s*))[A-Za-z_]\w*"
+    r"|(-----BEGIN [A-Z ]*PRIVATE KEY-----)(?:.|\n {6})*?(?=-----END|\n(?! {6})|\Z)"
 )
+_DEFINITION_PATTERN: Final = re.compile(r"(!(?:subst\w*|\w*def(?:ine)?)\s+\W*(\w+)[^\w\n])[^\n]+")
 _MARKDOWN_LINK_PATTERN: Final = re.compile(r"\[([^\[\]]+)\]\(([^()]+)\)")
 _MAX_LINES_LISTED_PER_DIFFERENCE: Final = 8
 
@@ -199,4 +202,20 @@ def format_report(
         if entry.verdict == VERDICT_CONVERTED:
             upto = f"-{source_lines[-1].number}" if source_lines else ""
             out.append(f"  {first_line.location}{upto}  {entry.explanation}")
-    return _PASSWORD_PATTERN.sub(r"\1\2\3***", "\n".join([*out, ""]))
+    return _mask_secrets("\n".join([*out, ""]), [line for line, _ in line_reports])
+
+
+def _mask_secrets(report: str, script: list[SourceLine]) -> str:
+    """Replace the passwords in a report with ***, also where a preprocessor name defines one."""
+    secrets = {
+        word
+        for line in script
+        for match in _SECRET_PATTERN.finditer(line.text)
+        for word in re.findall(r"\w+", match[0].removeprefix("".join(match.groups(""))))
+    }
+
+    def mask_definition(match: re.Match[str]) -> str:
+        is_secret = match[2] in secrets or re.search("(?i)pass|pwd|secret", match[2])
+        return f"{match[1]}***" if is_secret else match[0]
+
+    return _SECRET_PATTERN.sub(r"\1\2\3\4***", _DEFINITION_PATTERN.sub(mask_definition, report))
