@@ -222,6 +222,7 @@ def _convert(
     remarks += [NOTE_NO_LISTEN_ADDRESS] * (not settings.listeners)
     remarks += add_required_settings(settings, policy, translator.constants)
     sends_bye = SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT in translator.constants
+    sends_bye |= translator.is_modparam_enabled("dialog.send_bye")
     if settings.get_setting("dialog", "enabled") and not sends_bye:
         remarks.append(NOTE_MAXIMUM_CALL_DURATION)
     line_reports = _collect_line_reports(preprocessor, report, source)

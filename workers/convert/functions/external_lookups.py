@@ -450,7 +450,11 @@ def convert_http_client_query(scope: TranslationScope, call: FunctionCall) -> Py
     body, headers = [*options, "", ""][:2]
     content_type = re.fullmatch(r"(?i)(?:content-type:\s*([^\r\n]+?))?\s*", headers)
     if not content_type or not scope.can_await or (body and call.name == "http_client_get"):
-        reason = "a policy cannot send custom HTTP headers, nor wait in this route"
+        reason = "a policy cannot " + (
+            "send custom HTTP headers, or a body with GET"
+            if scope.can_await
+            else "wait in this route"
+        )
         return scope.report_unsupported(format_expression(call), reason)
     timeout = scope.modparam("http_client.connection_timeout") or "4"
     _emit_http_request(scope, call, body, content_type[1], timeout)

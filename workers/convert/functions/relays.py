@@ -456,8 +456,10 @@ def _convert_current_route_type_check(
 def _convert_check_transaction(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     if scope.routing_phase == ROUTING_PHASE_REPLY and scope.script.find_function_calls("forward"):
         scope.add_report_note("this is always true, because forward() now has a transaction too")
+    if scope.routing_phase != ROUTING_PHASE_REQUEST:
+        return scope.skip_statement("this route runs only for a message with a transaction")
     scope.skip_statement("a request that matches a transaction never reaches the policy")
-    return FALSE_LITERAL if scope.routing_phase == ROUTING_PHASE_REQUEST else TRUE_LITERAL
+    return FALSE_LITERAL
 
 
 def _convert_response_status_test(scope: TranslationScope, call: FunctionCall) -> PythonExpression:

@@ -186,7 +186,10 @@ def _convert_save(scope: TranslationScope, call: FunctionCall) -> PythonExpressi
 
 
 def _convert_handle_subscribe(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
-    text = "handle_subscribe(): sipherd serves BLF only, and rejects other events with 489"
+    text = (
+        "handle_subscribe(): sipherd serves BLF only, to authenticated users of the same domain,"
+        " and rejects other events with 489"
+    )
     scope.add_report_note(text, SEVERITY_MINOR)
     is_other = PythonExpression(
         "not await request.accept_subscription()", BOOL_TYPE, NOT_PRECEDENCE
