@@ -53,6 +53,7 @@ from workers.convert.tables.mappings import SEVERITY_MINOR
 
 NO_NEW_TARGET_SINCE_RELAY_FACT: Final = "no assignment has named a new target since the last relay"
 SCRIPT_CHECKS_FOR_NEW_TARGET: Final = "a relay checks at run time that it has a new target"
+_NEXT_HOP_FROM_NAT_FACT: Final = "the original may have set $du to a party's address behind NAT"
 _RURI_USER_EXPRESSION: Final = "uri_user(request.uri)"
 
 
@@ -208,7 +209,9 @@ def _convert_alias_lookup(scope: TranslationScope, call: FunctionCall) -> Python
 
     `request.alias_lookup()` would take a timeout for "no alias", and the call might go to the PSTN.
     """
-    uses_domain = not scope.is_kamailio or scope.is_modparam_enabled("alias_db.use_domain")
+    uses_domain = scope.is_modparam_enabled("alias_db.use_domain") or not (
+        scope.is_kamailio or scope.modparam("alias_db.use_domain")
+    )
     keys = [("alias_username", "$rU"), ("alias_domain", "$rd")]
     uses_domain &= argument_text(scope, call, 1).lower() != "d"
     return _build_uri_query(scope, call, "username, domain", keys[: 1 + uses_domain])
@@ -274,6 +277,12 @@ def _convert_lookup(scope: TranslationScope, call: FunctionCall) -> PythonExpres
         DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
         DataFlowFact.MULTIPLE_BRANCHES,
     )
+    if scope.script.find_function_calls("fix_nated_register"):
+        scope.update_data_flow_facts(_NEXT_HOP_FROM_NAT_FACT)
+    if scope.script.find_function_calls("fix_nated_contact") and any(
+        "192.168" in pattern.replace("\\", "") for pattern in scope.script.patterns
+    ):
+        scope.add_report_note("a contact keeps its private address, for which the script tests")
     options = ", limit=1" * is_single + ", any_method=True" * (not is_filtered)
     options += ", removes_routes=True" * is_loose_routed
     return PythonExpression(f"lookup(request{uri}{options})", BOOL_TYPE)
@@ -340,6 +349,7 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     """
     keeps_gateway = scope.may_data_flow_fact_hold(DataFlowFact.GATEWAY_IN_REQUEST_URI)
     removed: list[str] = [] if keeps_gateway else [DataFlowFact.GATEWAY_SELECTED]
+    scope.update_data_flow_facts(removed=[_NEXT_HOP_FROM_NAT_FACT])
     if code.kind == NONE_TYPE or str_literal_value(code) == "":
         if _report_removal_of_routes(scope):
             scope.emit_line("request.remove_routes()")
@@ -380,6 +390,11 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
     """Translate `$du` and its parts."""
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return NONE_LITERAL
+    if scope.may_data_flow_fact_hold(_NEXT_HOP_FROM_NAT_FACT) and not scope.is_in_log_statement:
+        scope.add_report_note(
+            "$du may be null where the original had a NAT address: handle_ruri_alias() does not"
+            " set it, and lookup() only if sipherd detects NAT"
+        )
     if variable.variable_class == "du":
         return PythonExpression("destination_uri(request)", OPTIONAL_STR_TYPE)
     if variable.variable_class == "dd":
@@ -437,6 +452,7 @@ def _convert_ruri_alias(scope: TranslationScope, call: FunctionCall) -> PythonEx
     """Translate `handle_ruri_alias()`, which needs no code in sipherd. Add a report note if the
     script writes an `;alias=` parameter itself.
     """
+    scope.update_data_flow_facts(_NEXT_HOP_FROM_NAT_FACT)
     if any(";alias=" in text for text in scope.script.strings):
         scope.add_report_note(
             "sipherd does not decode the ;alias= that the script writes:"
@@ -459,7 +475,7 @@ CALL_TRANSLATORS_BY_MODE: Final[dict[str, ScriptFunctionTranslator]] = {
     "append_branch": _convert_append_branch,
     "set_next_hop": _convert_set_next_hop,
     "is_next_hop_set": lambda scope, call: PythonExpression(
-        "bool(destination_uri(request))", BOOL_TYPE
+        f"bool({translate_variable(scope, '$du').text})", BOOL_TYPE
     ),
     "send_socket": _convert_send_socket,
 }

@@ -169,6 +169,11 @@ def _convert_usrloc_sql_only_mode(builder: SettingsBuilder, name: str, value: st
         builder.report_setting_needs_review(
             "servers that share the table location need [cluster] instead"
         )
+    else:
+        builder.report_setting_needs_review(
+            "in sql-only mode, lookup() queries only the local user to which an initial request"
+            " was addressed: for aliases and other lookups, choose another [storage] mode"
+        )
 
 
 def _convert_dialog_db_mode(builder: SettingsBuilder, name: str, value: str) -> None:
