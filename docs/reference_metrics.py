@@ -72,7 +72,7 @@ def _collect() -> Iterator[Metric]:
         metrics,
         GatewayDefinitionSource=MagicMock(),
         NodeStatistics=MagicMock(),
-        current_health=MagicMock(),
+        evaluate_current_health=MagicMock(),
         format_proc_net_address=str,
         collect_health_check_inputs=MagicMock(),
         orjson=MagicMock(loads=lambda _: row),

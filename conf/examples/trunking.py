@@ -51,7 +51,7 @@ async def on_invite(request: sipherd.Request) -> None:
 
 
 @sipherd.on_in_dialog()
-async def check_sender(request: sipherd.Request) -> None:
+async def reject_unless_from_trunk_or_gateway(request: sipherd.Request) -> None:
     """Accept in-dialog requests only from trunks and gateways."""
     if request.check_source_address(TRUNK_GROUP) is None and not is_from_gateway(request):
         request.reply(403, "Forbidden")

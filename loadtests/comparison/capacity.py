@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from loadtests.comparison.cases import ALL_CASES, E164_PREFIX
 from loadtests.comparison.deployment import BenchmarkHelperServices, Deployment, SipherdDeployment
-from loadtests.comparison.rounds import WARMUP_S, count_failures, require_success
+from loadtests.comparison.rounds import WARMUP_S, count_failures, raise_if_load_run_failed
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.setups.settings import SUBSCRIBER_NUMBER_PREFIX
 from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
@@ -43,7 +43,7 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
     """
     deployment = start_server()
     closed_loop_result = deployment.run_load(seconds)
-    require_success(deployment, closed_loop_result)
+    raise_if_load_run_failed(deployment, closed_loop_result)
     rate, sustained_rate, failed_rate = round(closed_loop_result["per_second"]), 0, 0
     is_sustained = True
     for _ in range(_MAX_RATE_SEARCH_TRIALS):
@@ -92,7 +92,7 @@ def measure_latency(
     """
     runs = [deployment.run_load(seconds, "-r", rate, "-H", CALL_DURATION_S) for _ in range(rounds)]
     for run in runs:
-        require_success(deployment, run)
+        raise_if_load_run_failed(deployment, run)
     prefix = "setup_" if deployment.benchmark_case.load_generator_mode == "call" else ""
     return {
         "server": deployment.title,
@@ -116,7 +116,7 @@ def start_server_filled_to_capacity(phones: int, directory: Path, cleanup: ExitS
     deployment.title = f"{phones:,} phones"
     _write_full_call_history_file(deployment.directory / "var" / EVENT_HISTORY_FILE, phones)
     deployment.start(cleanup)
-    require_success(deployment, deployment.run_load(0, "-L", "-u", phones // 2))
+    raise_if_load_run_failed(deployment, deployment.run_load(0, "-L", "-u", phones // 2))
     return deployment
 
 

@@ -276,7 +276,7 @@ class SipherdDeployment(Deployment):
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
             sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * case.phone_count}\n"
         auth = f"nonces = 2_000_000\ncache = {2 * case.phone_count}\n"
-        return sections + settings.provider_settings(
+        return sections + settings.build_provider_benchmark_toml(
             services.gateway_address, DIALOG_CAPACITY + case.phone_count, auth
         )
 

@@ -54,7 +54,7 @@ class CpuCostMeter:
         if (
             not deployment.benchmark_case.uses_tcp_or_tls
         ):  # that benchmark leaves out its own set-up
-            require_success(deployment, run)
+            raise_if_load_run_failed(deployment, run)
             run["server_cpu_us"] = 1e6 * cpu_s / run["done"]
         self.load_results.append(run)
 
@@ -137,7 +137,7 @@ def count_failures(run: dict[str, Any]) -> int:
     return sum(run.get(name, 0) for name in ("refused", "gave_up", "skipped"))
 
 
-def require_success(deployment: Deployment, run: dict[str, Any]) -> None:
+def raise_if_load_run_failed(deployment: Deployment, run: dict[str, Any]) -> None:
     """Raise `LoadFailed` if any operation was rejected, or more than a few timed out."""
     if (
         run["refused"]

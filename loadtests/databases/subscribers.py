@@ -12,7 +12,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from loadtests.databases.mariadb import MariaDb
-from loadtests.machine.small_disk import can_mount_filesystems, small_disk
+from loadtests.machine.small_disk import can_mount_filesystems, mount_size_limited_tmpfs
 from loadtests.nodes.servers import DOMAIN
 
 PASSWORD = "not-a-secret"
@@ -48,7 +48,7 @@ def run_subscriber_database(
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="subscribers-"))
         if disk_mib and can_mount_filesystems():
-            stack.enter_context(small_disk(Path(directory), disk_mib))
+            stack.enter_context(mount_size_limited_tmpfs(Path(directory), disk_mib))
         database = MariaDb(Path(directory))
         database.idle_timeout_s = idle_timeout_s
         try:

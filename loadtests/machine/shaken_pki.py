@@ -54,7 +54,9 @@ class CertificateWithKey:
         return f"{token};info=<{url}>;alg=ES256;ppt={ppt}"
 
 
-def shaken_claims(orig: str, dest: str, iat: float, attest: str = "A") -> dict[str, Any]:
+def build_shaken_passport_claims(
+    orig: str, dest: str, iat: float, attest: str = "A"
+) -> dict[str, Any]:
     """Return the claims of a SHAKEN PASSporT (RFC 8588). `orig` and `dest` are the calling and
     called numbers, `iat` is the Unix time of signing, and `attest` is the attestation level.
     """
@@ -62,10 +64,10 @@ def shaken_claims(orig: str, dest: str, iat: float, attest: str = "A") -> dict[s
     return {"attest": attest, "iat": int(iat), "origid": ORIGID, **numbers}
 
 
-def encode_tn_auth_list(code: str) -> x509.UnrecognizedExtension:
-    """Return the X.509 extension TNAuthList (RFC 8226) with the service provider code `code`."""
-    size = len(code)
-    der = bytes([0x30, size + 4, 0xA0, size + 2, 0x16, size]) + code.encode()
+def encode_tn_auth_list(service_provider_code: str) -> x509.UnrecognizedExtension:
+    """Return the X.509 extension TNAuthList (RFC 8226) with a service provider code."""
+    size = len(service_provider_code)
+    der = bytes([0x30, size + 4, 0xA0, size + 2, 0x16, size]) + service_provider_code.encode()
     return x509.UnrecognizedExtension(TN_AUTH_LIST, der)
 
 

@@ -20,9 +20,9 @@ def can_mount_filesystems() -> bool:
 
 
 @contextmanager
-def small_disk(directory: Path, mebibytes: int) -> Iterator[None]:
+def mount_size_limited_tmpfs(directory: Path, size_mib: int) -> Iterator[None]:
     """Mount a tmpfs of the given size on `directory` for the duration of the context."""
-    options = ["-t", "tmpfs", "-o", f"size={mebibytes}m", "tmpfs"]
+    options = ["-t", "tmpfs", "-o", f"size={size_mib}m", "tmpfs"]
     subprocess.run(["mount", *options, str(directory)], check=True)
     try:
         yield

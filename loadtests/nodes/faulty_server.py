@@ -162,7 +162,7 @@ _INTERPRETER_TRACEBACK_MARKERS: Final = (
 
 
 @dataclass
-class FaultOutcome:
+class FaultInjectionResult:
     """The result of one run with a failing system call: whether the fault was triggered, and the
     crashes and other problems that followed.
     """
@@ -202,7 +202,7 @@ class SyscallFaultTestBench:
         """Create an unstarted server in a new directory. If `old_runtime_dir` is given, it is
         copied, so that the server starts with the shared memory tables of an earlier server.
         """
-        self.discard_server()
+        self.kill_server_and_delete_directory()
         self._created_server_count += 1
         directory = self._directory / str(self._created_server_count)
         directory.mkdir()
@@ -254,10 +254,10 @@ class SyscallFaultTestBench:
                 self._killed_server_runtime_dir,
                 ignore=shutil.ignore_patterns("*.sock"),
             )
-            self.discard_server()
+            self.kill_server_and_delete_directory()
         return self._killed_server_runtime_dir
 
-    def discard_server(self) -> None:
+    def kill_server_and_delete_directory(self) -> None:
         """Kill the current server and delete its directory."""
         self.fault_injector.stop()
         server, self.server = self.server, None
@@ -300,7 +300,7 @@ class SyscallFaultTestBench:
             if title.startswith("udp worker")
         ]
 
-    def match_expected_process_titles(self, titles: set[str]) -> bool:
+    def are_process_titles_as_expected(self, titles: set[str]) -> bool:
         """Return True if `titles` are exactly the process titles of a healthy server's children."""
         non_workers = {title for title in titles if not title.startswith("udp worker")}
         expected = {"timekeeper", "control", "notifier", "tracer"} | (
@@ -311,17 +311,17 @@ class SyscallFaultTestBench:
     def _has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
         pids = self.child_pids_by_title()
-        if not self.match_expected_process_titles(set(pids)) or set(
+        if not self.are_process_titles_as_expected(set(pids)) or set(
             processes.child_pids(self.current_server.pid)
         ) != {*pids.values()}:
             return False
         ps_result = self.run_control_command("ps", {})
         rows = ps_result["Processes"] if ps_result else []
-        return self.match_expected_process_titles({row["Type"] for row in rows} - {"supervisor"})
+        return self.are_process_titles_as_expected({row["Type"] for row in rows} - {"supervisor"})
 
     # -- checks ------------------------------------------------------------------------------------
 
-    def check_recovery(self, outcome: FaultOutcome) -> None:
+    def check_recovery(self, outcome: FaultInjectionResult) -> None:
         """Check that the server has recovered from a fault, and record problems in `outcome`."""
         text = self.read_log_of_current_scenario()
         crashes = len(_CRASH_LINE_PATTERN.findall(text))

@@ -12,7 +12,7 @@ from loadtests.nodes.servers import PROJECT_ROOT
 TextReplacementByModule = dict[str, tuple[str, str]]
 
 
-class InstalledVersions:
+class InstalledSipherdVersions:
     """A directory with several installed sipherd versions, for upgrade tests. A server that starts
     or upgrades runs the version to which `current_symlink` points.
     """

@@ -145,7 +145,9 @@ class NodeBenchmark(WorkerBenchmark):
                 if self.kind.dialled_prefix == SUBSCRIBER_NUMBER_PREFIX
                 else self.callee_hostport
             )
-            sections = settings.provider_settings(carrier, DIALOG_CAPACITY, _AUTH_SETTINGS)
+            sections = settings.build_provider_benchmark_toml(
+                carrier, DIALOG_CAPACITY, _AUTH_SETTINGS
+            )
         elif self.kind.server_config_name == "trunk":
             policy, sections = (
                 settings.trunk_policy(),

@@ -34,7 +34,7 @@ from loadtests.machine import processes, syscall_faults
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import send_command
-from workers.system.pure_python import select_compiled_or_source
+from workers.system.pure_python import use_pure_python_unless_fully_compiled
 
 WAIT_TIMEOUT_S = 30.0  # generous, because the machine may be busy
 START_TIMEOUT_S = 90.0  # a program may have to be compiled first
@@ -47,7 +47,7 @@ def main() -> None:
     Each response is one number: the PID of a program that was started, the exit status of one that
     was waited for, or 0 after loading a module.
     """
-    select_compiled_or_source()
+    use_pure_python_unless_fully_compiled()
     from workers.cli import command_line, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
     from workers.settings.script_lint import reject_missing_awaits

@@ -29,7 +29,7 @@ from workers.testing import policy_kit
 from workers.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
 from workers.udp import event_loop, loop_io
 from workers.udp.datagrams import DatagramSocket
-from workers.udp.dispatch import CallDispatcher
+from workers.udp.dispatch import CallToWorkerDispatcher
 
 TRANSACTION_EXPIRY_WAIT_S: Final = 34.0  # slightly more than 64*T1
 REGISTER_EXPIRES_S: Final = 86_400  # longer than all waves of calls together
@@ -167,7 +167,7 @@ class WorkerBenchmark:
         wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
         worker.location.enable_change_log(ring, LOCATION_TABLE_ID)
         shards = CallIdToWorkerMap.create(None, 1)
-        dispatch = CallDispatcher(0, shards, [inbox], [wake_fd], worker.worker.counters)
+        dispatch = CallToWorkerDispatcher(0, shards, [inbox], [wake_fd], worker.worker.counters)
         sockets = [DatagramSocket(self.server_socket.fileno(), 0)]
         readers = ChangeLogNotifier(ring, [])
         loop = event_loop.WorkerEventLoop(

@@ -184,32 +184,34 @@ class Callee:
         self.phone_socket, self.counters, self.rng = phone_socket, counters, rng
         self.calls: dict[str, IncomingCall] = {}
         self.tasks: set[asyncio.Task[None]] = set()
-        phone_socket.default_handler = self.handle
+        phone_socket.default_handler = self.on_sip_message
 
-    def handle(self, packet: ReceivedSipMessage) -> None:
+    def on_sip_message(self, message: ReceivedSipMessage) -> None:
         """Handle a message that belongs to none of this phone's client transactions: a request, or
         a retransmitted response.
         """
-        call = self.calls.get(packet.get("call-id"))
-        if packet.method == "INVITE" and not (packet.status or packet.tag("to")):
-            self.on_invite(packet, call)
+        call = self.calls.get(message.get("call-id"))
+        if message.method == "INVITE" and not (message.status or message.tag("to")):
+            self.on_invite(message, call)
             return
         has_ended = call is not None and call.ended_event.is_set()
-        respond_in_dialog(self.phone_socket, packet, not (packet.method == "OPTIONS" and has_ended))
-        if call is None or packet.status:
+        respond_in_dialog(
+            self.phone_socket, message, not (message.method == "OPTIONS" and has_ended)
+        )
+        if call is None or message.status:
             return
-        if packet.method == "ACK":
+        if message.method == "ACK":
             call.ack_received_event.set()
-        elif packet.method == "BYE":
+        elif message.method == "BYE":
             call.ended_event.set()
-        elif packet.method == "CANCEL" and call.is_ringing:
+        elif message.method == "CANCEL" and call.is_ringing:
             self._spawn_task(self.send_final_response(call, "487 Request Terminated"))
 
     def on_invite(self, packet: ReceivedSipMessage, call: IncomingCall | None) -> None:
         """Handle an initial INVITE: a new call, a retransmission or a merged request."""
         if call is None:
             call = self.calls[packet.get("call-id")] = IncomingCall(packet)
-            self.ring(call)
+            self.send_180_ringing(call)
             if call.scenario_name != "cancel":
                 self._spawn_task(self.answer_or_reject(call))
         else:
@@ -217,7 +219,7 @@ class Callee:
             if call.last_response:
                 self.phone_socket.send(call.last_response)
 
-    def ring(self, call: IncomingCall) -> None:
+    def send_180_ringing(self, call: IncomingCall) -> None:
         call.last_response = build_response(self.phone_socket, call.invite, "180 Ringing", call.id)
         self.phone_socket.send(call.last_response)
 
@@ -308,7 +310,7 @@ class OutgoingCall:
         self.transaction = self.create_invite_transaction()
         # retransmissions of all requests except the latest INVITE
         self.other_requests_retransmit_count = 0
-        phone_socket.handlers_by_call_id[self.call_id] = self.handle
+        phone_socket.handlers_by_call_id[self.call_id] = self.on_sip_message
 
     def create_invite_transaction(self) -> UacTransaction:
         """Create the client transaction for the initial INVITE or a re-INVITE."""
@@ -324,12 +326,12 @@ class OutgoingCall:
             ),
         )
 
-    def handle(self, packet: ReceivedSipMessage) -> None:
+    def on_sip_message(self, message: ReceivedSipMessage) -> None:
         """Handle a request from the remote party or a retransmitted response."""
-        respond_in_dialog(self.phone_socket, packet, not self.has_ended)
-        if packet.method == "BYE" and not packet.status:
+        respond_in_dialog(self.phone_socket, message, not self.has_ended)
+        if message.method == "BYE" and not message.status:
             self.remote_hang_up_event.set()
-        elif packet.method == "INVITE" and packet.status >= 200 and self.ack_text:
+        elif message.method == "INVITE" and message.status >= 200 and self.ack_text:
             self.phone_socket.send(self.ack_text)
 
     def record_failure(self, description: str) -> None:
@@ -463,7 +465,7 @@ class OutgoingCall:
 
     def acknowledge(self, answer: ReceivedSipMessage) -> None:
         """ACK a 2xx along the recorded route."""
-        self.dialog.confirm(answer)
+        self.dialog.update_from_2xx(answer)
         self.ack_text = self.dialog.build_in_dialog_request(self.phone_socket, "ACK")
         self.phone_socket.send(self.ack_text)
         self.is_in_setup = False

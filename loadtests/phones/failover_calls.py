@@ -80,28 +80,28 @@ class FailoverCallee(Callee):
         self.failover_events = failover_events
         self.cseq_checker = _CseqChecker()
 
-    def handle(self, packet: ReceivedSipMessage) -> None:
-        if packet.tag("to") and packet.method != "ACK":  # in-dialog request
-            is_hanging = packet.get("call-id").startswith("hanging")
+    def on_sip_message(self, message: ReceivedSipMessage) -> None:
+        if message.tag("to") and message.method != "ACK":  # in-dialog request
+            is_hanging = message.get("call-id").startswith("hanging")
             if (
-                packet.method == "BYE"
+                message.method == "BYE"
                 and is_hanging
                 and not self.failover_events.virtual_ip_moved.is_set()
             ):
                 return
-            if not self.cseq_checker.check_order(packet, self.counters):
+            if not self.cseq_checker.check_order(message, self.counters):
                 return
-        super().handle(packet)
+        super().on_sip_message(message)
 
-    def ring(self, call: IncomingCall) -> None:
+    def send_180_ringing(self, call: IncomingCall) -> None:
         if call.scenario_name != "unheard" or self.failover_events.virtual_ip_moved.is_set():
-            super().ring(call)
+            super().send_180_ringing(call)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         if call.scenario_name in CALL_KINDS_RINGING_AT_FAILOVER:
             await self.failover_events.virtual_ip_moved.wait()
         if call.scenario_name == "unheard":
-            self.ring(call)
+            self.send_180_ringing(call)
         await asyncio.sleep(self.rng.uniform(0.02, 0.4))
         if call.scenario_name == "cancelled" or not call.is_ringing:
             return
@@ -126,13 +126,13 @@ class FailoverCall(OutgoingCall):
         self.ready_for_failover = asyncio.Event()  # ringing or established: ready for the failover
         self.is_up = False
 
-    def handle(self, packet: ReceivedSipMessage) -> None:
+    def on_sip_message(self, message: ReceivedSipMessage) -> None:
         if (
-            packet.status
-            or packet.method == "ACK"
-            or self.cseq_checker.check_order(packet, self.counters)
+            message.status
+            or message.method == "ACK"
+            or self.cseq_checker.check_order(message, self.counters)
         ):
-            super().handle(packet)
+            super().on_sip_message(message)
 
     async def place_call(self) -> None:
         self.transaction.send()

@@ -102,9 +102,9 @@ def build_request_template(
 ) -> bytes:
     """Build a valid SIP request for the fuzzer to mutate.
 
-    Its Call-ID, branch, tag and CSeq contain `%NUMBER%`, which `instantiate_template` fills in.
-    `user` is the To user, `local` is the sender's `host:port`, and `extra` holds additional header
-    lines ending in CRLF.
+    Its Call-ID, branch, tag and CSeq contain `%NUMBER%`, which `build_message_from_template` fills
+    in. `user` is the To user, `local` is the sender's `host:port`, and `extra` holds additional
+    header lines ending in CRLF.
     """
     aor, mark = f"sip:{user}@{DOMAIN}", _MESSAGE_NUMBER_PLACEHOLDER.decode()
     kind = "Content-Type: application/sdp\r\n" if body else ""
@@ -117,11 +117,11 @@ def build_request_template(
     ).encode() + body
 
 
-def instantiate_template(template: bytes, number: int) -> bytes:
+def build_message_from_template(template: bytes, message_number: int) -> bytes:
     """Make a unique message from a template by replacing each `%NUMBER%` with eight digits derived
-    from `number`.
+    from `message_number`.
     """
-    return template.replace(_MESSAGE_NUMBER_PLACEHOLDER, b"%08d" % (10_000_000 + number))
+    return template.replace(_MESSAGE_NUMBER_PLACEHOLDER, b"%08d" % (10_000_000 + message_number))
 
 
 def build_template_corpus(local: str, server: str) -> list[bytes]:
@@ -189,13 +189,17 @@ class SipMessageFuzzer:
             self._insert_long_filler,
         ]
 
-    def mutate(self, data: bytes, other: bytes) -> bytes:
-        """Apply one to four mutations to a message, sometimes after splicing in `other`."""
+    def mutate(self, message: bytes, message_to_splice_in: bytes) -> bytes:
+        """Apply one to four mutations to a message, sometimes after splicing in
+        `message_to_splice_in`.
+        """
         rng = self.rng
-        mutated: bytes | bytearray = data
+        mutated: bytes | bytearray = message
         if rng.random() < 0.08:
-            cut = rng.randrange(len(data))
-            mutated = data[:cut] + other[rng.randrange(len(other)) :]
+            cut = rng.randrange(len(message))
+            mutated = (
+                message[:cut] + message_to_splice_in[rng.randrange(len(message_to_splice_in)) :]
+            )
         for _ in range(rng.choice((1, 1, 1, 2, 2, 3, 4))):
             if mutated:
                 mutated = rng.choice(self.mutations)(bytearray(mutated))

@@ -274,7 +274,7 @@ class AutoReplyUserAgent:
             f'{field}: Digest realm="{REALM}", nonce="{len(self.challenged_transactions)}"\r\n'
         )
         self.shared_transport.send(
-            wire.build_response(self, request, status, "asking", extra=challenge)
+            wire.build_response(self, request, status, "asking", extra_header_lines=challenge)
         )
         return True
 
@@ -304,7 +304,8 @@ class AutoReplyUserAgent:
     def send_request(
         self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = ""
     ) -> str:
-        """Send a request with retransmissions and return its text, to pass to `await_response`.
+        """Send a request with retransmissions and return its text, to pass to
+        `wait_for_final_response`.
 
         The request is sent within `dialog` if that is given, and otherwise to `uri`. `extra` holds
         additional header lines, each ending in CRLF.
@@ -330,26 +331,26 @@ class AutoReplyUserAgent:
             self.shared_transport.send_reliably(name, text)
         return text
 
-    def await_response(self, text: str) -> ReceivedSipMessage:
-        """Wait for the final response to a request and return it. `text` is the request, as
+    def wait_for_final_response(self, request_text: str) -> ReceivedSipMessage:
+        """Wait for the final response to a request and return it. `request_text` is the request, as
         returned by `send_request`.
         """
-        cseq = ReceivedSipMessage(text.encode()).get("CSeq")
+        cseq = ReceivedSipMessage(request_text.encode()).get("CSeq")
         return self._wait_for_messages(
             lambda: [
                 packet
                 for packet in self.received_messages
                 if packet.status and packet.get("CSeq") == cseq
             ],
-            text,
+            request_text,
         )[0]
 
-    def received_requests(self, method: str, text: str = "") -> list[ReceivedSipMessage]:
-        """Return the received requests of a method that contain `text`."""
+    def received_requests(self, method: str, containing_text: str = "") -> list[ReceivedSipMessage]:
+        """Return the received requests of a method that contain `containing_text`."""
         packets = [
             item for item in self.received_messages if not item.status and item.method == method
         ]
-        return [item for item in packets if text in item.data.decode()]
+        return [item for item in packets if containing_text in item.data.decode()]
 
     def expect(self, method: str, text: str = "", after: int = 0) -> ReceivedSipMessage:
         """Wait until more than `after` requests with this method and containing `text` have been
@@ -365,7 +366,7 @@ class AutoReplyUserAgent:
         """Register with the server, retrying after 503 with Retry-After (RFC 3261 §20.33)."""
         uri = f"sip:{self.domain}"
         while (
-            response := self.await_response(self.send_request("REGISTER", uri=uri))
+            response := self.wait_for_final_response(self.send_request("REGISTER", uri=uri))
         ).status == 503:
             time.sleep(float(response.get("Retry-After")))
         assert response.status == 200, (self.user, response)
@@ -373,7 +374,7 @@ class AutoReplyUserAgent:
     def call(self, uri: str) -> Dialog:
         """Call a URI, expect 200, send the ACK and return the dialog."""
         invite = self.send_request("INVITE", uri=uri)
-        answer = self.await_response(invite)
+        answer = self.wait_for_final_response(invite)
         assert answer.status == 200, (self.user, uri, answer)
         dialog = Dialog.for_caller(invite, answer)
         self.send_request("ACK", dialog)
@@ -414,11 +415,11 @@ class AutoReplyUserAgent:
         refer = self.send_request(
             "REFER", call, extra=f"Refer-To: <sip:{transfer_target}>\r\n{extra}"
         )
-        assert self.await_response(refer).status == 202
+        assert self.wait_for_final_response(refer).status == 202
 
     def send_in_dialog(self, call: Dialog, method: str = "INFO") -> None:
         """Send an in-dialog request and expect 200."""
-        response = self.await_response(self.send_request(method, call))
+        response = self.wait_for_final_response(self.send_request(method, call))
         assert response.status == 200, (self.user, method, response)
 
     def wait_until_bridged(self, call: Dialog, remote_party: AutoReplyUserAgent) -> None:

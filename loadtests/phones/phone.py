@@ -103,14 +103,17 @@ class Phone:
         assert packet is not None, f"{self.user} expected a final response"
         return packet
 
-    def send_authenticated(
-        self, method: str, user: str, credentials: Credentials
+    def send_request_with_digest_auth(
+        self, method: str, to_user: str, credentials: Credentials
     ) -> ReceivedSipMessage:
         """Send a request, authenticate if challenged, and return the final response. The request is
-        addressed to `user`, or to the domain if `user` is "".
+        addressed to `to_user`, or to the domain if `to_user` is "".
         """
-        uri = f"sip:{user}@{DOMAIN}" if user else f"sip:{DOMAIN}"
-        to, call_id = f"<{uri}>" if user else "", f"ask-{next(_unique_id_counter)}@{self.address}"
+        uri = f"sip:{to_user}@{DOMAIN}" if to_user else f"sip:{DOMAIN}"
+        to, call_id = (
+            f"<{uri}>" if to_user else "",
+            f"ask-{next(_unique_id_counter)}@{self.address}",
+        )
         contact = f"Contact: {self.contact}\r\n"
         while True:
             headers = contact + credentials.authorization_header(method, uri, "once")

@@ -230,7 +230,7 @@ def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
 
 
 def compare_bindings(
-    traffic: BackgroundTraffic, contacts_by_user: dict[str, set[str]]
+    traffic: BackgroundTraffic, stored_contacts_by_user: dict[str, set[str]]
 ) -> dict[str, Any]:
     """Compare the registrations that the server confirmed to the phones with the contacts that it
     has stored; return the missing, surplus and duplicate ones.
@@ -241,12 +241,12 @@ def compare_bindings(
         "missing": [
             u
             for u, p in expected.items()
-            if p.has_binding and p.contact not in contacts_by_user.get(u, ())
+            if p.has_binding and p.contact not in stored_contacts_by_user.get(u, ())
         ],
         "surplus": [
-            u for u, p in expected.items() if not p.has_binding and contacts_by_user.get(u)
+            u for u, p in expected.items() if not p.has_binding and stored_contacts_by_user.get(u)
         ],
-        "doubled": [u for u, contacts in contacts_by_user.items() if len(contacts) > 1],
+        "doubled": [u for u, contacts in stored_contacts_by_user.items() if len(contacts) > 1],
     }
 
 

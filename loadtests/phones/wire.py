@@ -355,30 +355,30 @@ def build_cancel_or_failure_ack(
 def build_response(
     phone_socket: HasLocalAddress,
     request: ReceivedSipMessage,
-    status: str,
-    tag: str,
+    status_and_reason: str,
+    to_tag: str,
     body: str = "",
     contact: str = "",
-    extra: str = "",
+    extra_header_lines: str = "",
 ) -> str:
     """Build a response as text, copying Via, Record-Route and dialog headers (RFC 3261 §8.2.6).
 
-    `status` includes the reason phrase, as in "200 OK". `tag` is added to a To header that has
-    none. `extra` holds additional header lines ending in CRLF.
+    `status_and_reason` includes the reason phrase, as in "200 OK". `to_tag` is added to a To header
+    that has none. `extra_header_lines` holds additional header lines ending in CRLF.
     """
-    rows = [f"SIP/2.0 {status}", *(f"Via: {v}" for v in request.header_values("via"))]
+    rows = [f"SIP/2.0 {status_and_reason}", *(f"Via: {v}" for v in request.header_values("via"))]
     rows += [f"Record-Route: {v}" for v in request.header_values("record-route")]
     target = request.get("to")
     rows += [
         f"From: {request.get('from')}",
-        f"To: {target}" if "tag=" in target else f"To: {target};tag={tag}",
+        f"To: {target}" if "tag=" in target else f"To: {target};tag={to_tag}",
         f"Call-ID: {request.get('call-id')}",
         f"CSeq: {request.get('cseq')}",
         f"Contact: {contact or f'<sip:callee@{phone_socket.address}>'}",
     ]
     if body:
         rows.append("Content-Type: application/sdp")
-    return "\r\n".join([*rows, f"{extra}Content-Length: {len(body)}", "", body])
+    return "\r\n".join([*rows, f"{extra_header_lines}Content-Length: {len(body)}", "", body])
 
 
 @dataclass
@@ -400,7 +400,7 @@ class Dialog:
         dialog = cls(
             request.get("call-id"), request.get("from"), request.get("to"), request.uri, "", cseq
         )
-        dialog.confirm(answer)
+        dialog.update_from_2xx(answer)
         return dialog
 
     @classmethod
@@ -413,14 +413,14 @@ class Dialog:
             invite.get("call-id"), local_header, invite.get("from"), invite.contact_uri, routes
         )
 
-    def confirm(self, answer: ReceivedSipMessage) -> None:
-        """Complete the dialog from the 2xx `answer` (RFC 3261 §12.1.2). A later 2xx only updates
+    def update_from_2xx(self, response: ReceivedSipMessage) -> None:
+        """Complete the dialog from the 2xx `response` (RFC 3261 §12.1.2). A later 2xx only updates
         the remote target (§12.2.1.2).
         """
-        self.target = answer.contact_uri or self.target
+        self.target = response.contact_uri or self.target
         if "tag=" not in self.to_header:
-            self.to_header = answer.get("to")
-            self.route_headers = _format_route_headers(answer.route[::-1])
+            self.to_header = response.get("to")
+            self.route_headers = _format_route_headers(response.route[::-1])
 
     def build_in_dialog_request(
         self,

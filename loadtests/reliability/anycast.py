@@ -45,7 +45,7 @@ from loadtests.phones.failover_calls import (
 )
 from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.reliability import failover
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 _CALL_SCENARIO_NAMES: Final = (
     "caller",
@@ -174,7 +174,7 @@ class PhoneSocketBehindRouter(SharedPhoneSocket):
 
 
 @asynccontextmanager
-async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
+async def freeze_node_intermittently(node: AnycastNode) -> AsyncIterator[None]:
     """Keep a node frozen most of the time for the duration of the context."""
 
     async def freeze_and_thaw() -> None:
@@ -207,7 +207,7 @@ class _AnycastRun:
         """Make the test calls while the last node is slowed down by repeatedly suspending its
         processes.
         """
-        async with keep_node_slow(self.nodes[-1]):
+        async with freeze_node_intermittently(self.nodes[-1]):
             await self.run_calls()
 
     async def run_calls(self) -> None:
@@ -361,4 +361,4 @@ if __name__ == "__main__":
     what = parser.add_mutually_exclusive_group()
     what.add_argument("--lose", action="store_true", help="kill one node")
     what.add_argument("--slow", action="store_true", help="freeze one node repeatedly")
-    sys.exit(run_and_report(run_load_test, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_load_test, parser.parse_args()))

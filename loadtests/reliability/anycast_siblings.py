@@ -34,7 +34,7 @@ from loadtests.phones.phone import SAMPLE_AUDIO_SDP, WAIT_TIMEOUT_S, Phone, hang
 from loadtests.phones.push_service import FakePushService
 from loadtests.phones.wire import T1, T2, Dialog, ReceivedSipMessage
 from loadtests.reliability import anycast
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 PASSWORD: Final = "correct-horse"
 DIALOG_CAPACITY: Final = 200  # dialog capacity
@@ -441,16 +441,16 @@ def count_bindings(node: anycast.AnycastNode, user: str) -> int:
         return 0
 
 
-def find_late_retransmissions(rounds: list[CallScenarioRunner]) -> list[str]:
+def find_late_retransmissions(finished_scenarios: list[CallScenarioRunner]) -> list[str]:
     """Return the messages that the nodes still retransmit although the phones have responded.
 
-    `rounds` are the finished test rounds, whose phones are checked. Earlier retransmissions are
-    discarded, because a busy machine may have caused them. New ones are awaited for a little longer
-    than T2, the longest retransmission interval.
+    `finished_scenarios` are the finished test rounds, whose phones are checked. Earlier
+    retransmissions are discarded, because a busy machine may have caused them. New ones are awaited
+    for a little longer than T2, the longest retransmission interval.
     """
     phones = {
         anycast_phone.sock: anycast_phone
-        for scenario_round in rounds
+        for scenario_round in finished_scenarios
         for anycast_phone in scenario_round.phones
     }
     for _ in range(_MAX_WAITS_FOR_RETRANSMISSIONS):
@@ -557,4 +557,4 @@ if __name__ == "__main__":
     parser = build_option_parser(
         __doc__, nodes=2, rounds=2, seed=(0, "seed for picking nodes; 0: round robin")
     )
-    sys.exit(run_and_report(run_load_test, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_load_test, parser.parse_args()))

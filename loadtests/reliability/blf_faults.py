@@ -32,7 +32,11 @@ from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, wait_until
 from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
 from loadtests.reliability.failover import FailoverNode
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 from loadtests.speed import blf
 
 REPLICATION_WAIT_S: Final = 0.3  # long enough to replicate, too short for a retransmission
@@ -80,7 +84,7 @@ class _BlfFaultRun(blf.BlfBenchmark):
         self.is_finished = False
 
     async def run_phases(self) -> None:
-        await self.register()
+        await self.register_all_phones()
         await self.subscribe()
         calls = asyncio.ensure_future(self.make_calls(lambda _: not self.is_finished))
         processes = await asyncio.to_thread(self.nodes[0].ctl, "ps")
@@ -184,4 +188,4 @@ if __name__ == "__main__":
         only=("", "kill only this: node, supervisor, or a process name from `ps`"),
         bar=(5.0, "maximum seconds of stale BLF state"),
     )
-    sys.exit(run_and_report(run_load_test, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_load_test, parser.parse_args()))

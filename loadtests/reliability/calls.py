@@ -39,7 +39,7 @@ from loadtests.phones.wire import (
     SharedPhoneSocket,
     build_response,
 )
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 POLICY = """
 from proxy.api.request import Request
@@ -121,16 +121,16 @@ class ScriptedCallee(Callee):
         super().__init__(phone_socket, counters, rng)
         self.hang_up_event, self.max_hang_up_delay_s = hang_up_event, max_hang_up_delay_s
 
-    def handle(self, packet: ReceivedSipMessage) -> None:
-        call = self.calls.get(packet.get("call-id"))
+    def on_sip_message(self, message: ReceivedSipMessage) -> None:
+        call = self.calls.get(message.get("call-id"))
         is_dead = (
             call
             and call.scenario_name == "crash"
             and call.ack_received_event.is_set()
-            and packet.method != "ACK"
+            and message.method != "ACK"
         )
-        if not is_dead and not packet.get("call-id").startswith("silent"):
-            super().handle(packet)
+        if not is_dead and not message.get("call-id").startswith("silent"):
+            super().on_sip_message(message)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         await asyncio.sleep(self.rng.uniform(0.02, 0.4))
@@ -379,4 +379,4 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    sys.exit(run_and_report(run_load_test, parse_arguments(*sys.argv[1:])))
+    sys.exit(run_load_test_and_print_report(run_load_test, parse_arguments(*sys.argv[1:])))

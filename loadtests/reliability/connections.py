@@ -46,7 +46,11 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.tcp_tls_phones import insecure_tls_context
 from loadtests.phones.wire import build_register, build_register_for_transport
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 from workers.settings.streams import FDS_RESERVED_BESIDES_CONNECTIONS
 
 SETTINGS = """
@@ -412,4 +416,4 @@ if __name__ == "__main__":
         minutes=(30.0, "stop reloading after this many minutes"),
     )
     parser.add_argument("run", choices=_TEST_BY_NAME)
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

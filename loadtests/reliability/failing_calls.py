@@ -43,7 +43,7 @@ from loadtests.machine.syscall_faults import (
 from loadtests.nodes.faulty_server import (
     START_TIMEOUT_S,
     WORKER_COUNT,
-    FaultOutcome,
+    FaultInjectionResult,
     SyscallFaultTestBench,
     has_traceback,
 )
@@ -109,10 +109,12 @@ class SyscallFaultScenario:
 
     def run_with_fault(
         self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
-    ) -> FaultOutcome:
+    ) -> FaultInjectionResult:
         """Run the scenario with one failing system call and check that the server recovers."""
         bench.ensure_running(self.uses_database)
-        self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
+        self._perform_action_with_fault(
+            bench, syscall, occurrence, outcome := FaultInjectionResult()
+        )
         bench.check_recovery(outcome)
         return outcome
 
@@ -120,12 +122,16 @@ class SyscallFaultScenario:
         """Run the scenario without faults and return the count of each system call."""
         bench.ensure_running(self.uses_database)
         self._perform_action_with_fault(
-            bench, "", _NEVER_REACHED_SYSCALL_OCCURRENCE, FaultOutcome()
+            bench, "", _NEVER_REACHED_SYSCALL_OCCURRENCE, FaultInjectionResult()
         )
         return bench.fault_injector.syscall_counts
 
     def _perform_action_with_fault(
-        self, bench: SyscallFaultTestBench, syscall: str, occurrence: int, outcome: FaultOutcome
+        self,
+        bench: SyscallFaultTestBench,
+        syscall: str,
+        occurrence: int,
+        outcome: FaultInjectionResult,
     ) -> None:
         bench.mark_scenario_start_in_log()
         bench.fault_injector.inject(syscall, occurrence)
@@ -165,7 +171,7 @@ def _kill_and_replace_worker(bench: SyscallFaultTestBench) -> bool:
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
         if (
-            bench.match_expected_process_titles(set(bench.child_pids_by_title()))
+            bench.are_process_titles_as_expected(set(bench.child_pids_by_title()))
             and victim not in bench.worker_pids()
         ):
             return bench.phone_pair.send_options() == 200
@@ -238,11 +244,11 @@ class FaultDuringStartupScenario(SyscallFaultScenario):
 
     def run_with_fault(
         self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
-    ) -> FaultOutcome:
+    ) -> FaultInjectionResult:
         """Start a server while invocation number `occurrence` of `syscall` fails, and check that it
         recovers. If that start fails, a second start without the fault must succeed.
         """
-        outcome = FaultOutcome()
+        outcome = FaultInjectionResult()
         server = bench.new_server(
             self.uses_database,
             bench.killed_server_runtime_dir() if self.is_restart_after_kill else None,
@@ -260,14 +266,16 @@ class FaultDuringStartupScenario(SyscallFaultScenario):
             if not server.wait_until_running(START_TIMEOUT_S):
                 outcome.problems.append("the next start failed as well")
         problem_count = len(outcome.problems)
-        bench.check_recovery(fault_outcome := FaultOutcome())
+        bench.check_recovery(fault_outcome := FaultInjectionResult())
         outcome.problems += fault_outcome.problems
         outcome.crashes = fault_outcome.crashes
         outcome.log = server.log.splitlines() if problem_count else fault_outcome.log
-        bench.discard_server()
+        bench.kill_server_and_delete_directory()
         return outcome
 
-    def _check_failed_start(self, bench: SyscallFaultTestBench, outcome: FaultOutcome) -> None:
+    def _check_failed_start(
+        self, bench: SyscallFaultTestBench, outcome: FaultInjectionResult
+    ) -> None:
         server = bench.current_server
         if not server.has_ended(5.0):
             outcome.problems.append("the server neither started nor exited")
@@ -287,7 +295,7 @@ class FaultDuringStartupScenario(SyscallFaultScenario):
         bench.fault_injector.inject("", _NEVER_REACHED_SYSCALL_OCCURRENCE)
         server.start_without_waiting(self.processes_to_inject_into)
         server.wait_until_running(START_TIMEOUT_S)
-        bench.discard_server()
+        bench.kill_server_and_delete_directory()
         return bench.fault_injector.syscall_counts
 
 
@@ -299,10 +307,12 @@ class FaultDuringShutdownScenario(SyscallFaultScenario):
 
     def run_with_fault(
         self, bench: SyscallFaultTestBench, syscall: str, occurrence: int
-    ) -> FaultOutcome:
+    ) -> FaultInjectionResult:
         """Make one system call fail during shutdown, restart the server and check its data."""
         server = bench.ensure_running(self.uses_database)
-        self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
+        self._perform_action_with_fault(
+            bench, syscall, occurrence, outcome := FaultInjectionResult()
+        )
         problems = outcome.problems
         if outcome.was_operation_rejected:
             problems.append(f"the server exited with status {server.exit_status}")
@@ -314,14 +324,14 @@ class FaultDuringShutdownScenario(SyscallFaultScenario):
         server.start_without_waiting()
         if not server.wait_until_running(START_TIMEOUT_S):
             problems.append("the next start failed")
-        bench.check_recovery(fault_outcome := FaultOutcome())
+        bench.check_recovery(fault_outcome := FaultInjectionResult())
         problems += fault_outcome.problems
         return outcome
 
     def count_system_calls(self, bench: SyscallFaultTestBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
         counts = super().count_system_calls(bench)
-        bench.discard_server()
+        bench.kill_server_and_delete_directory()
         return counts
 
 
@@ -416,7 +426,7 @@ class _FaultInjectionRun:
             fault = {"scenario": scenario.name, "call": syscall, "number": occurrence}
             self.failures.append({**fault, "problems": outcome.problems, "log": outcome.log[-8:]})
             print(json.dumps(self.failures[-1], indent=1), file=sys.stderr, flush=True)
-            self.server_test_bench.discard_server()
+            self.server_test_bench.kill_server_and_delete_directory()
         return outcome.was_fault_injected
 
     def _fail_each_occurrence(
@@ -512,7 +522,7 @@ def run_syscall_fault_scenarios(args: argparse.Namespace, directory: Path) -> di
             call_counts, args
         )
     finally:
-        bench.discard_server()
+        bench.kill_server_and_delete_directory()
         fork_server.close()
     return {
         "seed": args.seed,

@@ -44,7 +44,7 @@ from loadtests.phones.failover_calls import (
     FailoverEvents,
 )
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 # -- Two nodes that listen on one address, each in a namespace of its own -------------------------
 
@@ -416,4 +416,4 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    sys.exit(run_and_report(run_load_test, parse_arguments(*sys.argv[1:])))
+    sys.exit(run_load_test_and_print_report(run_load_test, parse_arguments(*sys.argv[1:])))

@@ -78,11 +78,13 @@ class PhoneWithRegisterLog(Registrant):
         self.timed_out_operations: list[RegisterOperation] = []
         self.register_outcome_log: list[str] = []
 
-    async def register_at_node(self, adds_binding: bool, node: int, address: NodeAddress) -> bool:
+    async def register_or_unregister_at_node(
+        self, should_register: bool, node_id: int, address: NodeAddress
+    ) -> bool:
         """Register or unregister at a node and return True if the response is 200."""
-        operation = RegisterOperation(self.cseq + 1, adds_binding, node, time.time())
+        operation = RegisterOperation(self.cseq + 1, should_register, node_id, time.time())
         response = await self.send_register(
-            REGISTER_EXPIRES_S if adds_binding else 0, WAIT_TIMEOUT_S, address
+            REGISTER_EXPIRES_S if should_register else 0, WAIT_TIMEOUT_S, address
         )
         status = response.status if response else 0
         self._record_outcome(operation, status)
@@ -186,7 +188,9 @@ class _RegistrationLoad:
     async def _register_and_count(
         self, phone: PhoneWithRegisterLog, adds_binding: bool, node: int
     ) -> bool:
-        succeeded = await phone.register_at_node(adds_binding, node, self.node_addresses[node])
+        succeeded = await phone.register_or_unregister_at_node(
+            adds_binding, node, self.node_addresses[node]
+        )
         self.accepted_register_count += succeeded
         if phone.timed_out_operations:
             self.timed_out_register_count += 1

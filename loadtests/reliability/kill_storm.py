@@ -51,7 +51,7 @@ from loadtests.phones.traffic import (
     traffic_report,
 )
 from loadtests.reliability.calls import read_cdrs
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 from loadtests.speed.replication import are_in_sync
 from proxy.shm import layout
 from workers.storage.setup import create_tables
@@ -91,15 +91,17 @@ class ProcessKiller:
         self._cached_children: dict[str, list[int]] = {}
         self._children_cached_at = 0.0
 
-    async def kill(self, roles: list[str], kills: int, on_kill: Callable[[str], object]) -> None:
-        """Kill server processes of the given roles, `kills` times in total. `on_kill` is called
-        with the role for each kill.
+    async def kill_repeatedly(
+        self, process_roles: list[str], total_kills: int, on_kill: Callable[[str], object]
+    ) -> None:
+        """Kill server processes of the given roles, `total_kills` times in total. `on_kill` is
+        called with the role for each kill.
         """
-        self._kills_left = kills
+        self._kills_left = total_kills
         self.poll_interval_s = (
-            POLL_INTERVAL_S if len(roles) == 1 else _POLL_INTERVAL_FOR_SEVERAL_ROLES_S
+            POLL_INTERVAL_S if len(process_roles) == 1 else _POLL_INTERVAL_FOR_SEVERAL_ROLES_S
         )
-        await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
+        await asyncio.gather(*(self._keep_killing(role, on_kill) for role in process_roles))
 
     async def _keep_killing(self, role: str, on_kill: Callable[[str], object]) -> None:
         """Kill random processes of one role, with a random pause before each kill.
@@ -273,7 +275,7 @@ class _KillStormRun:
         await self.traffic.open_sockets_and_register_callees()
         self.traffic.start()
         await asyncio.sleep(1.0)
-        await self.killer.kill(self.args.roles, self.args.kills, self.on_kill)
+        await self.killer.kill_repeatedly(self.args.roles, self.args.kills, self.on_kill)
         await asyncio.sleep(0.5)
         await self.traffic.finish()
 
@@ -442,4 +444,4 @@ if __name__ == "__main__":
         default=[WORKER_ROLE],
         help="all, or a list of role names",
     )
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

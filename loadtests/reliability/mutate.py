@@ -34,10 +34,10 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.mutations import (
     SipMessageFuzzer,
+    build_message_from_template,
     build_request_template,
     build_template_corpus,
     contains_only_local_hosts,
-    instantiate_template,
 )
 from loadtests.results.command import build_option_parser
 
@@ -56,8 +56,8 @@ class FuzzMessageSender:
     def __init__(self, server: Sipherd, seed: int, is_network_isolated: bool) -> None:
         self.server, self.is_network_isolated = server, is_network_isolated
         self.mutator = SipMessageFuzzer(seed)
-        self.sock, self.local_address = self.open()
-        self.callee, self.callee_address = self.open()
+        self.sock, self.local_address = self.open_udp_socket()
+        self.callee, self.callee_address = self.open_udp_socket()
         self.templates = build_template_corpus(self.local_address, f"{server.host}:{server.port}")
         self.options_template = build_request_template("OPTIONS", "x", self.local_address)
         self.last_message_number = self.sent_count = self.skipped_message_count = (
@@ -65,7 +65,7 @@ class FuzzMessageSender:
         ) = self.received_count = 0
         self.slowest_response_s = 0.0
 
-    def open(self) -> tuple[socket.socket, str]:
+    def open_udp_socket(self) -> tuple[socket.socket, str]:
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         port = find_free_port()
         sock.bind(("127.0.0.1", port))
@@ -78,7 +78,7 @@ class FuzzMessageSender:
         line = f"Contact: <sip:callee@{self.callee_address}>\r\nExpires: 7200\r\n"
         self.last_message_number += 1
         self.sock.send(
-            instantiate_template(
+            build_message_from_template(
                 build_request_template("REGISTER", "callee", self.local_address, line),
                 self.last_message_number,
             )
@@ -90,7 +90,9 @@ class FuzzMessageSender:
         sent = 0
         while sent < MESSAGES_PER_BATCH:
             self.last_message_number += 1
-            valid = instantiate_template(rng.choice(self.templates), self.last_message_number)
+            valid = build_message_from_template(
+                rng.choice(self.templates), self.last_message_number
+            )
             mutant = self.mutator.mutate(valid, rng.choice(self.templates))
             if not self.is_network_isolated and not contains_only_local_hosts(mutant):
                 self.skipped_message_count += 1
@@ -134,7 +136,7 @@ class FuzzMessageSender:
         names = []
         for _ in range(4):
             self.last_message_number += 1
-            text = instantiate_template(self.options_template, self.last_message_number)
+            text = build_message_from_template(self.options_template, self.last_message_number)
             names.append((b"mutant-%d@" % (10_000_000 + self.last_message_number), text))
         started_at, resend_at = time.monotonic(), 0.0
         while names and time.monotonic() < started_at + timeout_s:

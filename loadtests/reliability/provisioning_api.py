@@ -39,7 +39,11 @@ from loadtests.nodes.api_client import (
 from loadtests.nodes.api_effects import ProvisioningEndToEndTest, write_policy_and_build_settings
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 
 _CLIENT_PACKAGE: Final = "sipherd_client"
@@ -205,4 +209,4 @@ if __name__ == "__main__":
         paths=(".", "a regular expression for the paths that schemathesis tests"),
         seed=1,
     )
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

@@ -35,7 +35,7 @@ from loadtests.phones.traffic import (
     read_contacts_by_user,
     traffic_report,
 )
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 from loadtests.results.resource_samples import (
     ResourceSample,
     config_revision_by_pid,
@@ -164,7 +164,9 @@ def _count_retransmissions(report: dict[str, Any]) -> int:
     return int(report["repetitions"] + report["background_resent"])
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
+def run_config_reload_test(
+    args: argparse.Namespace, directory: Path
+) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text((PROJECT_ROOT / "conf" / "routing.py").read_text())
     server = Sipherd(directory, capacity=LOCATION_CAPACITY, settings=_ROUTING_SECTION_TOML)
@@ -229,4 +231,4 @@ if __name__ == "__main__":
     parser.add_argument(
         "--picture", type=Path, help="PNG file for a chart of memory and descriptors"
     )
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_config_reload_test, parser.parse_args()))

@@ -296,7 +296,7 @@ class _RegisteringPhones:
                 return packet.status, packet.get("call-id").removeprefix("call-")
         return None
 
-    def inconsistencies(self) -> list[str]:
+    def find_database_mismatches(self) -> list[str]:
         """Return an error message for each user whose database row does not match the last REGISTER
         that got a 200.
         """
@@ -323,7 +323,7 @@ def _run_fault_round_and_verify(phones: _RegisteringPhones) -> list[str]:
         phones.send_register_batch()
     site.undo_all_faults()
     deadline = time.monotonic() + _DATABASE_CONSISTENCY_TIMEOUT_S
-    while (errors := phones.inconsistencies()) and time.monotonic() < deadline:
+    while (errors := phones.find_database_mismatches()) and time.monotonic() < deadline:
         time.sleep(0.1)
     for number, node in enumerate(site.nodes, 1):
         wait_for(lambda node=node: _try_sync_bindings_from_database(node), RECOVERY_TIMEOUT_S)

@@ -25,7 +25,11 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import PROJECT_ROOT
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 
 _RANDOM_SEEDS_PER_PROCESS: Final = 100
 
@@ -59,7 +63,7 @@ def _run_all_seeds(args: argparse.Namespace, _directory: Path) -> tuple[LoadTest
 
 def main() -> int:
     parser = build_option_parser(__doc__, first=0, seeds=5_000, jobs=os.cpu_count() or 1)
-    return run_and_report(_run_all_seeds, parser.parse_args())
+    return run_load_test_and_print_report(_run_all_seeds, parser.parse_args())
 
 
 if __name__ == "__main__":

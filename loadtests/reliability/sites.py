@@ -44,7 +44,7 @@ from loadtests.reliability.takeover import (
     create_nat_network,
     sipherd_binary_path,
 )
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 from workers.storage.setup import create_tables
 
 # -- Authenticating phones that know the addresses of two sites -----------------------------------
@@ -250,7 +250,7 @@ class TwoSiteDeployment:
         )
         return int(statistics["usrloc:registered_users"]) == phones
 
-    def customer_call_counts(self) -> list[int]:
+    def calls_per_node(self) -> list[int]:
         """Return the number of the test customer's active calls, as counted by each node's dialog
         profile.
         """
@@ -359,9 +359,9 @@ async def _call_across_sites(
     pairs = [(phones[n], phones[(n + 1 + n % 3) % expected]) for n in range(expected)]
     results = await asyncio.gather(*(caller.call(callee.user) for caller, callee in pairs))
     up_count = [status == 200 for status, _ in results].count(True)
-    are_all_counted = lambda: sites.customer_call_counts() == [expected] * len(sites.hosts)  # noqa: E731
+    are_all_counted = lambda: sites.calls_per_node() == [expected] * len(sites.hosts)  # noqa: E731
     await asyncio.to_thread(wait_until, are_all_counted, 10.0, 0.2)
-    sizes = await asyncio.to_thread(sites.customer_call_counts)
+    sizes = await asyncio.to_thread(sites.calls_per_node)
     challenged_once = [phone.challenged_call_count for phone in phones].count(1)
     over_limit_statuses = [
         (await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])
@@ -497,4 +497,4 @@ if __name__ == "__main__":
         phones=(12, "number of phones, half at each site"),
         interval=(10.0, "registration interval in seconds"),
     )
-    sys.exit(run_and_report(run_load_test, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_load_test, parser.parse_args()))

@@ -37,7 +37,7 @@ from loadtests.phones.traffic import (
 )
 from loadtests.reliability.mutate import FuzzMessageSender
 from loadtests.results.charts import ChartPanel
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 from loadtests.results.resource_samples import (
     MEGABYTE,
     ResourceSample,
@@ -267,4 +267,4 @@ if __name__ == "__main__":
         seed=int(time.time()),
     )
     parser.add_argument("--picture", type=Path, help="PNG file for a chart of the samples")
-    sys.exit(run_and_report(run, parser.parse_args(), _print_resource_growth_table))
+    sys.exit(run_load_test_and_print_report(run, parser.parse_args(), _print_resource_growth_table))

@@ -627,12 +627,12 @@ def _run_in_namespace(network: NamespaceNetwork, namespace: str, *argv: str) -> 
 
 @contextmanager
 def run_database_if_needed(
-    network: NamespaceNetwork, directory: Path, layout: str
+    network: NamespaceNetwork, directory: Path, ha_setup_name: str
 ) -> Iterator[str]:
-    """Run MariaDB in the phones' network namespace if the high availability set-up `layout` uses a
-    database. Yield its URL, or "" if none is needed.
+    """Run MariaDB in the phones' network namespace if the high availability set-up `ha_setup_name`
+    uses a database. Yield its URL, or "" if none is needed.
     """
-    if layout in _HA_SETUPS_WITHOUT_DATABASE:
+    if ha_setup_name in _HA_SETUPS_WITHOUT_DATABASE:
         yield ""
         return
     path = directory / "db"

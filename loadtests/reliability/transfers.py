@@ -33,7 +33,7 @@ from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.calls import read_cdrs
 from loadtests.reliability.kill_storm import WORKER_ROLE, ProcessKiller
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 _POLICY_STATEMENT_BY_PROXY_MODE: Final = {
     "plain": "pass",
@@ -230,7 +230,7 @@ class _TransferTestRun:
         """Run all scenarios while killing workers, and return the number of kills."""
         killer = ProcessKiller(self.server, self.rng, self.args.calls / self.args.rate / 50)
         kill_task = asyncio.ensure_future(
-            killer.kill([WORKER_ROLE], self.args.kills, lambda _: None)
+            killer.kill_repeatedly([WORKER_ROLE], self.args.kills, lambda _: None)
         )
         kinds = itertools.cycle(self.args.stories.split(","))
         with ThreadPoolExecutor(self.args.calls) as executor:
@@ -341,4 +341,4 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    sys.exit(run_and_report(run_load_test, parse_arguments(*sys.argv[1:])))
+    sys.exit(run_load_test_and_print_report(run_load_test, parse_arguments(*sys.argv[1:])))

@@ -27,7 +27,7 @@ from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import ServerFailed, wait_until
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, TrafficCounters
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, ReceivedSipMessage, SharedPhoneSocket
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 # -- A carrier with a concurrent call limit that records every violation --------------------------
 
@@ -57,8 +57,8 @@ class Carrier(Callee):
         self.total_calls = 0
         self.call_ids_over_limit: list[str] = []
 
-    def handle(self, packet: ReceivedSipMessage) -> None:
-        super().handle(packet)
+    def on_sip_message(self, message: ReceivedSipMessage) -> None:
+        super().on_sip_message(message)
         self.active_calls = {call for call in self.active_calls if not call.ended_event.is_set()}
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
@@ -397,4 +397,4 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    sys.exit(run_and_report(run_load_test, parse_arguments(*sys.argv[1:])))
+    sys.exit(run_load_test_and_print_report(run_load_test, parse_arguments(*sys.argv[1:])))

@@ -24,7 +24,11 @@ from loadtests.nodes.servers import wait_until
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.upgrades import UPGRADE_TIMEOUT_S, UpgradableServer
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 
 # Uses only the policy API of the released versions.
 POLICY = """
@@ -136,7 +140,9 @@ def _upgrade(server: UpgradableServer) -> bool:
     )
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
+def run_calls_across_upgrade_test(
+    args: argparse.Namespace, directory: Path
+) -> tuple[LoadTestJsonReport, bool]:
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text(POLICY)
     server = UpgradableServer(directory, SETTINGS)
@@ -181,4 +187,4 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 if __name__ == "__main__":
     parser = build_option_parser(__doc__, calls=(5, "calls of each type"))
     parser.add_argument("--first", type=Path, help="compiled source tree of the older version")
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_calls_across_upgrade_test, parser.parse_args()))

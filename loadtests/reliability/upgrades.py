@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
-from loadtests.nodes.installed_versions import InstalledVersions, TextReplacementByModule
+from loadtests.nodes.installed_versions import InstalledSipherdVersions, TextReplacementByModule
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.traffic import (
     BackgroundTraffic,
@@ -40,7 +40,7 @@ from loadtests.phones.traffic import (
     traffic_report,
 )
 from loadtests.phones.wire import ReceivedSipMessage, SharedPhoneSocket
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 from loadtests.results.resource_samples import (
     ResourceSample,
     draw_samples,
@@ -70,7 +70,7 @@ class UpgradableServer(Sipherd):
         super().__init__(directory, capacity=LOCATION_CAPACITY, settings=settings)
         path = directory / "programs"
         path.mkdir()
-        self.installed_versions = InstalledVersions(path)
+        self.installed_versions = InstalledSipherdVersions(path)
 
     def spawn(self) -> None:
         """Start the server through the `current` symlink, from a working directory that belongs to
@@ -237,7 +237,7 @@ class _UpgradeTestRun:
         await self.background_traffic.finish()
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
+def run_live_upgrade_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     server = UpgradableServer(directory)
     if args.first:
@@ -322,4 +322,4 @@ if __name__ == "__main__":
         metavar="SECONDS",
         help="also send SIGHUP at this interval in seconds",
     )
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_live_upgrade_test, parser.parse_args()))

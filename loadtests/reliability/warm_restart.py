@@ -26,7 +26,7 @@ from typing import Any
 
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.load_generator import first_source_port_for_server, run_load_generator
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 _SYSTEMD_RESTART_DELAY_S = 0.1
 _REGISTRATION_WAIT_S = 1.5  # time for the generator to register its phones
@@ -142,4 +142,4 @@ if __name__ == "__main__":
         limit=(2.0, "maximum seconds until the first response"),
     )
     parser.add_argument("--how", choices=("everything", "supervisor"), default="everything")
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

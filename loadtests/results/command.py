@@ -32,23 +32,23 @@ def build_option_parser(description: str | None, **defaults: Any) -> argparse.Ar
     return parser
 
 
-def run_and_report(
-    run: MeasureFunction,
+def run_load_test_and_print_report(
+    load_test: MeasureFunction,
     args: argparse.Namespace,
-    show: Callable[[LoadTestJsonReport], None] | None = None,
+    on_report: Callable[[LoadTestJsonReport], None] | None = None,
 ) -> int:
     """Run a test in a temporary directory, print its JSON report, and return the exit status.
 
-    `show`, if given, is called with the report first, for example to print a table.
+    `on_report`, if given, is called with the report first, for example to print a table.
     """
-    name = Path(inspect.getfile(run)).stem
+    name = Path(inspect.getfile(load_test)).stem
     with tempfile.TemporaryDirectory(prefix=f"{name}-") as directory:
         try:
-            report, passed = run(args, Path(directory))
+            report, passed = load_test(args, Path(directory))
         except NamespacesNotPermitted as error:
             print(error, file=sys.stderr)
             return EXIT_NOT_PERMITTED
-    if show is not None:
-        show(report)
+    if on_report is not None:
+        on_report(report)
     print(json.dumps(report))
     return 0 if passed else 1

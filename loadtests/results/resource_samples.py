@@ -56,32 +56,37 @@ def config_revision_by_pid(server: Sipherd) -> dict[int, int]:
     return {row["PID"]: row["Edition"] for row in rows[1:]}
 
 
-def least_squares_growth(points: Sequence[tuple[float, float]]) -> float:
+def compute_rise_of_trend_line(time_value_pairs: Sequence[tuple[float, float]]) -> float:
     """Fit a least-squares line to (time, value) points, and return how much that line rises from
     the first time to the last.
     """
-    mean_x = sum(x for x, _ in points) / max(1, len(points))
-    spread = sum((x - mean_x) ** 2 for x, _ in points)
+    mean_x = sum(x for x, _ in time_value_pairs) / max(1, len(time_value_pairs))
+    spread = sum((x - mean_x) ** 2 for x, _ in time_value_pairs)
     if not spread:
         return 0.0
-    slope = sum((x - mean_x) * y for x, y in points) / spread
-    return slope * (points[-1][0] - points[0][0])
+    slope = sum((x - mean_x) * y for x, y in time_value_pairs) / spread
+    return slope * (time_value_pairs[-1][0] - time_value_pairs[0][0])
 
 
 def growth_in_second_half_of_run(
-    samples: Sequence[ResourceSample], values_of: Callable[[ResourceSample], dict[str, int]]
+    samples: Sequence[ResourceSample],
+    extract_measurements: Callable[[ResourceSample], dict[str, int]],
 ) -> dict[str, int]:
     """Return how much each measured value, such as a process's memory, grew during the second half
-    of a run. `values_of` extracts the values from a sample as a dict. A key that is missing from
-    any of those samples is omitted.
+    of a run. `extract_measurements` extracts the values from a sample as a dict. A key that is
+    missing from any of those samples is omitted.
     """
     second_half = samples[len(samples) // 2 :]
     names = (
-        set.intersection(*(set(values_of(item)) for item in second_half)) if second_half else set()
+        set.intersection(*(set(extract_measurements(item)) for item in second_half))
+        if second_half
+        else set()
     )
     return {
         name: round(
-            least_squares_growth([(item.elapsed_s, values_of(item)[name]) for item in second_half])
+            compute_rise_of_trend_line(
+                [(item.elapsed_s, extract_measurements(item)[name]) for item in second_half]
+            )
         )
         for name in names
     }

@@ -26,7 +26,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd, parse_last_json_line
 from loadtests.phones.load_generator import compile_load_generator
 from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 _CHARTED_EVENT_NAMES = ("challenged", "resent", "told_to_wait", "timed_out")
 _SERVER_CONFIG_TEMPLATE = """
@@ -188,4 +188,4 @@ if __name__ == "__main__":
     parser.add_argument(
         "--picture", type=Path, help="PNG file for a chart of rate, latency and events"
     )
-    sys.exit(run_and_report(run, parser.parse_args(), _print_table))
+    sys.exit(run_load_test_and_print_report(run, parser.parse_args(), _print_table))

@@ -34,7 +34,11 @@ from loadtests.phones.wire import (
     build_response,
 )
 from loadtests.results.charts import percentile
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
 _MAX_NOTIFY_LATENCY_MS: Final = 1_000.0
@@ -117,7 +121,7 @@ class BlfBenchmark:
 
     async def run_phases(self) -> None:
         """Run the calls without watchers and then with watchers."""
-        await self.register()
+        await self.register_all_phones()
         self.cpu_ms_per_call["unwatched"] = await self._measure_call_cpu_time()
         started_at = time.monotonic()
         await self.subscribe()
@@ -125,7 +129,7 @@ class BlfBenchmark:
         await asyncio.sleep(MIN_NOTIFY_INTERVAL_S)
         self.cpu_ms_per_call["watched"] = await self._measure_call_cpu_time()
 
-    async def register(self) -> None:
+    async def register_all_phones(self) -> None:
         """Register all phones, with one socket for the callers and one for the callees."""
         self.phone_socket = await SharedPhoneSocket.open(self.server_address, self.local_host)
         self.callee = _RingingCallee(
@@ -302,4 +306,4 @@ if __name__ == "__main__":
         rate=(50.0, "calls per second"),
         seconds=(15, "seconds of new calls in each phase"),
     )
-    sys.exit(run_and_report(run_benchmark, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_benchmark, parser.parse_args()))

@@ -22,8 +22,12 @@ from typing import Final
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.load_generator import run_load_generator
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
-from proxy.shm.event_ring import search_index_bucket
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
+from proxy.shm.event_ring import hash_search_term_to_bucket
 from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
 from workers.tables.runtime_dir import EVENT_HISTORY_FILE
 
@@ -56,7 +60,9 @@ def _create_prefilled_event_history(path: Path, phones: int) -> None:
         event = HistoryEvent(
             EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1
         )
-        history.ring_buffer.append(event.encode(), *map(search_index_bucket, event.search_keys))
+        history.ring_buffer.append(
+            event.encode(), *map(hash_search_term_to_bucket, event.search_keys)
+        )
     history.close()
 
 
@@ -111,4 +117,4 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 
 if __name__ == "__main__":
     parser = build_option_parser(__doc__, phones=100_000, seconds=10, pages=20)
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run, parser.parse_args()))

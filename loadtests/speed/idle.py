@@ -19,7 +19,11 @@ from typing import Final
 from loadtests.machine import processes
 from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import Server, Sipherd
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 
 MAX_CPU_PERCENT: Final = 0.5  # percent of one CPU
 _STARTUP_WAIT_S: Final = 10.0  # time for the nodes to connect and finish their startup work
@@ -68,7 +72,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 def main() -> int:
     parser = build_option_parser(__doc__, seconds=60.0)
     parser.add_argument("--alone", action="store_true", help="run one node without a cluster")
-    return run_and_report(run, parser.parse_args())
+    return run_load_test_and_print_report(run, parser.parse_args())
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from loadtests.results.command import build_option_parser
 from proxy.limits import algorithms
-from proxy.limits.pid_controller import PidControllerState, PidGains, run_pid_step
+from proxy.limits.pid_controller import PidControllerState, PidGains, run_pid_controller_step
 from proxy.limits.source_keys import parse_source_key
 from proxy.shm import rate_limit_admin
 from proxy.shm.flood_sources import FloodSourceTable
@@ -68,7 +68,7 @@ def _feed_load_samples(pipes: RateLimitTable, load_factor: int, until_ms: int) -
         admitted = sum(pipe.admitted_count for pipe in rate_limit_admin.list_pipes(pipes, now))
         load = min(admitted / 2_000, 1.0)
         rate_limit_admin.store_cpu_and_queue_load(pipes, load, 1_000 * load_factor, now)
-        rate, state = run_pid_step(PidGains(), 0.1, load, state)
+        rate, state = run_pid_controller_step(PidGains(), 0.1, load, state)
         rate_limit_admin.set_drop_rate(pipes, b"load", rate)
         time.sleep(0.2)
 

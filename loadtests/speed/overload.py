@@ -121,7 +121,7 @@ class MemorySampler:
         self._thread.join()
 
     @property
-    def memory_growth(self) -> int:
+    def memory_growth_bytes(self) -> int:
         """The growth of the workers' memory during the run, in bytes. It is the peak in the last
         quarter of the run minus the value at the end of the first quarter.
         """
@@ -280,7 +280,7 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
         "restarts": statistics["sipherd:restarts"],
         "internal_errors": statistics["sipherd:internal_errors"],
         "receive_drops": statistics["sipherd:receive_drops"] + statistics["sipherd:inbox_full"],
-        "growth_bytes": memory.memory_growth,
+        "growth_bytes": memory.memory_growth_bytes,
         "lines": [line for line in log.splitlines() if "overload" in line][:8],
     }
     return results

@@ -20,7 +20,11 @@ from typing import Final
 from loadtests.machine import processes
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, wait_until
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 from workers.storage.setup import create_tables
 
 NODE_CONFIG_TEMPLATE: Final = 'provisioned = true\n[storage]\nurls = ["sqlite:///{}"]\n'
@@ -109,4 +113,4 @@ def _measure_subscriber_replication(
 
 if __name__ == "__main__":
     parser = build_option_parser(__doc__, users=100_000, changes=10)
-    sys.exit(run_and_report(_measure_subscriber_replication, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(_measure_subscriber_replication, parser.parse_args()))

@@ -35,7 +35,11 @@ from loadtests.phones.wire import (
     UacTransaction,
     build_register_for_transport,
 )
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 from workers.system.descriptors import raise_open_file_limit
 
 SETTINGS: Final = """
@@ -262,4 +266,4 @@ if __name__ == "__main__":
         answer_s=(5.0, "response time of the push service"),
         seed=1,
     )
-    sys.exit(run_and_report(run_benchmark, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_benchmark, parser.parse_args()))

@@ -23,12 +23,16 @@ from pathlib import Path
 from loadtests.machine import processes
 from loadtests.machine.shaken_pki import (
     CertificateRepository,
+    build_shaken_passport_claims,
     issue_ca_certificate,
     issue_signer_certificate,
-    shaken_claims,
 )
 from loadtests.nodes.servers import Server, Sipherd
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 
 _CALLER_NUMBER, _CALLEE_NUMBER = "12155551212", "12125551213"
 _CALLS_IN_FLIGHT = 16
@@ -210,7 +214,9 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
                     continue
                 headers = [""] * (_WARM_UP_CALLS + args.calls)
                 if operation.startswith("verify"):
-                    claims = shaken_claims(_CALLER_NUMBER, _CALLEE_NUMBER, time.time())
+                    claims = build_shaken_passport_claims(
+                        _CALLER_NUMBER, _CALLEE_NUMBER, time.time()
+                    )
                     headers = [
                         f"Identity: {provider.sign_identity_header(url, claims)}\r\n"
                         for _ in headers
@@ -230,4 +236,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 
 
 if __name__ == "__main__":
-    sys.exit(run_and_report(run, build_option_parser(__doc__, rounds=5, calls=3_000).parse_args()))
+    sys.exit(
+        run_load_test_and_print_report(
+            run, build_option_parser(__doc__, rounds=5, calls=3_000).parse_args()
+        )
+    )

@@ -16,7 +16,11 @@ import time
 from pathlib import Path
 
 from loadtests.databases.empty_databases import empty_database_factory
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 
 
 def _time_db_command(config: Path, *arguments: str) -> tuple[LoadTestJsonReport, str]:
@@ -32,7 +36,9 @@ def _time_db_command(config: Path, *arguments: str) -> tuple[LoadTestJsonReport,
     return {"elapsed_s": round(elapsed, 1), "cpu_s": round(cpu, 1)}, output
 
 
-def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
+def run_user_import_benchmark(
+    args: argparse.Namespace, directory: Path
+) -> tuple[LoadTestJsonReport, bool]:
     """Time the commands on each kind of database."""
     report: LoadTestJsonReport = {"users": args.users}
     config, file, is_unchanged = directory / "sipherd.toml", directory / "users.csv", True
@@ -54,4 +60,4 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
 
 if __name__ == "__main__":
     parser = build_option_parser(__doc__, users=100_000, databases="sqlite,mariadb,postgresql")
-    sys.exit(run_and_report(run, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(run_user_import_benchmark, parser.parse_args()))

@@ -26,7 +26,7 @@ from loadtests.comparison.deployment import BenchmarkHelperServices, SipherdDepl
 from loadtests.comparison.rounds import CpuCostMeter
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
-from loadtests.results.command import build_option_parser, run_and_report
+from loadtests.results.command import build_option_parser, run_load_test_and_print_report
 
 
 def _measure_cpu_of_both_versions(
@@ -104,4 +104,4 @@ if __name__ == "__main__":
     parser.add_argument(
         "--rows", default="options,refresh,call", help="comma-separated benchmark cases"
     )
-    sys.exit(run_and_report(compare_cpu_time_of_versions, parser.parse_args()))
+    sys.exit(run_load_test_and_print_report(compare_cpu_time_of_versions, parser.parse_args()))

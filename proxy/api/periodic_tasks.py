@@ -50,7 +50,7 @@ class PeriodicJobs:
             name, interval_ms = job.__name__.encode(), int(1_000 * seconds)
             if tag and not self._is_active_for_sharing_tag(tag):
                 continue
-            if self._job_runs_of_all_workers.try_begin_run(
+            if self._job_runs_of_all_workers.try_begin_task_run(
                 name, interval_ms, now_ms, self._is_process_alive
             ):
                 self._worker.counters.add(PERIODIC_JOB_RUNS, 1)

@@ -34,19 +34,19 @@ class PolicyEventHandlers:
         """
         handlers, self._pending_on_start_handlers = self._pending_on_start_handlers, ()
         for handler in handlers:
-            RunningEventHandler(self._worker, handler.__name__).start(handler)
+            PolicyEventHandlerTask(self._worker, handler.__name__).start(handler)
 
     def on_event(self, message: bytes) -> None:
         """Start the policy's `on_event` handlers for an event. `message` is the event as JSON, in
         the format in which events are sent to the webhook.
         """
         for handler in self._handlers_by_event.get(orjson.loads(message)["type"], ()):
-            handler_run = RunningEventHandler(self._worker, handler.__name__)
+            handler_run = PolicyEventHandlerTask(self._worker, handler.__name__)
             # each handler may change its copy
             handler_run.start_handler_with_argument(handler, orjson.loads(message))
 
 
-class RunningEventHandler(PolicyBackgroundTask):
+class PolicyEventHandlerTask(PolicyBackgroundTask):
     """One run of an `on_start` or `on_event` handler."""
 
     def __init__(self, worker: WorkerContext, name: str) -> None:

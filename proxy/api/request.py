@@ -75,7 +75,7 @@ from proxy.features.topology_hiding.external_headers import (
     MASKED_CALL_ID_PREFIX,
     is_valid_call_id_prefix,
 )
-from proxy.features.topology_hiding.session_timers import check_session_interval
+from proxy.features.topology_hiding.session_timers import reject_if_session_interval_too_small
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
 from proxy.limits.counters import REGISTERS_ACCEPTED, REGISTERS_REJECTED
@@ -271,7 +271,7 @@ class Request(ProxyRequest, Server):
         Each party gets a server-generated Call-ID, tags, CSeq numbers and session timers. B2BUA
         mode includes topology hiding. With `user`, each Contact keeps its user part.
         """
-        check_session_interval(self.message)
+        reject_if_session_interval_too_small(self.message)
         self.hide(B2BUA_CALL_ID_PREFIX, user)
         hiding = self.forwarding.topology_hiding_state
         if hiding is not None and not hiding.is_b2bua:
@@ -583,7 +583,7 @@ class Request(ProxyRequest, Server):
     def save(self) -> None:
         """Store a REGISTER's bindings and send the response (RFC 3261 §10.3)."""
         if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
-            raise self.missing_await_error()
+            raise self.make_missing_await_error()
         if self.final_status >= 300:  # the policy has challenged or rejected it, but did not return
             return
         worker = self.worker
@@ -607,7 +607,7 @@ class Request(ProxyRequest, Server):
         were not stored.
         """
         if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
-            raise self.missing_await_error()
+            raise self.make_missing_await_error()
         if self.worker.features.hooks_for_save_registration:
             raise RuntimeError('save(respond=False) does not work in the storage mode "sql-only"')
         return self.final_status < 300 and 200 <= self._store_bindings().status < 300
@@ -706,7 +706,7 @@ class Request(ProxyRequest, Server):
             except BadMessage as error:
                 raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
         # the value that an earlier call of this method has set, if any
-        current_value = self.forwarding.header_changes().changed_value(header)
+        current_value = self.forwarding.header_changes().new_header_value(header)
         address = parse_name_addr(
             current_value or self.message.value(self.message.first_header_index(header))
         )
@@ -714,7 +714,7 @@ class Request(ProxyRequest, Server):
             user = None if user is None else as_bytes(user)
             host = None if host is None else as_bytes(host)
             uri = uri_with(parse_uri(address.uri if uri is None else uri), user, host, None)
-        self.forwarding.rewrite_dialog_header(header, rewrite_name_addr(address, display, uri))
+        self.forwarding.rewrite_from_to_or_call_id(header, rewrite_name_addr(address, display, uri))
 
 
 @cython.no_gc

@@ -224,9 +224,7 @@ class Server(_Runner):
         self.ensure_worker_owns_request()
         # An ACK has its INVITE's ID, and the policy runs again for each of its retransmissions.
         is_ack = getattr(self, "method", "") == "ACK"
-        run_id = (
-            PolicyRunner.retransmission_safe_id(self) if is_ack else self.retransmission_safe_id()
-        )
+        run_id = PolicyRunner.policy_run_id(self) if is_ack else self.policy_run_id()
         request_sender = PolicyRequestSender(
             self.worker, spec, b"%d %b" % (self.operation_count, run_id)
         )

@@ -58,7 +58,7 @@ def create_worker_context(
     return worker
 
 
-def configure_for_policy(
+def configure_worker_for_policy(
     worker: WorkerContext,
     on_reply: ReplyHandler | None,
     on_branch: BranchHandler | None,

@@ -32,7 +32,7 @@ from proxy.cluster.messages import (
     SnapshotEnd,
     SnapshotRequest,
     decode_snapshot_request_id,
-    unpack,
+    unpack_integers,
 )
 from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
@@ -296,7 +296,7 @@ class AntiEntropy:
 
         A frame that arrives out of order is not applied; the peer retransmits it.
         """
-        (request_id,) = unpack(SNAPSHOT_HEADER_STRUCT, frame.body, 0)
+        (request_id,) = unpack_integers(SNAPSHOT_HEADER_STRUCT, frame.body, 0)
         records = decode_records(frame.body, SNAPSHOT_HEADER_STRUCT.size)
         self.replication.validate_records(records)
         snapshot = self._find_incoming_snapshot(link, request_id)

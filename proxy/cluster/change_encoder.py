@@ -73,38 +73,38 @@ class ChangeEncoder:
         self.backlog_position_of_first_change = backlog_position
         self._open_batch()
 
-    def set_current_record(self, table: int, key: bytes) -> int:
+    def set_next_record_to_encode(self, table_id: int, key: bytes) -> int:
         """Set the table and key of the record that `add_record_if_changed` will encode next.
 
         This is a separate step for speed: the record's previous content hash is prefetched into the
         CPU cache while the calling code reads the record's body.
         """
-        if self._current_table_codec is None or table != self._current_table_id:
-            self._current_table_codec = self.codecs[table]
-            self._current_table_id = table
+        if self._current_table_codec is None or table_id != self._current_table_id:
+            self._current_table_codec = self.codecs[table_id]
+            self._current_table_id = table_id
         self._current_record_key = key
-        self._current_key_hash = hash_bytes(key, table)
+        self._current_key_hash = hash_bytes(key, table_id)
         self.anti_entropy_digests.prefetch_record_hash_into_cpu_cache(self._current_key_hash)
         return 0
 
-    def add_record_if_changed(self, body: bytes | None) -> int:
+    def add_record_if_changed(self, encoded_record: bytes | None) -> int:
         """Add a record to the batch for the peers if its content has changed.
 
-        Call `set_current_record` first to set the table and key. `body` is the record's
-        current content, or None if the record no longer exists.
+        Call `set_next_record_to_encode` first to set the table and key. `encoded_record` is the
+        record's current content, or None if the record no longer exists.
 
         The checksum by which nodes compare the record is always updated. Expiry is not replicated,
         because each node expires records by its own clock.
         """
         codec = self._current_table_codec
         assert codec is not None
-        if body is None:
+        if encoded_record is None:
             self.anti_entropy_digests.update_record_hashes_by_key_hash(
                 self._current_key_hash, 0, 0, 0
             )
             return 0
-        codec.compute_anti_entropy_checksums(body)
-        static_fields_hash = codec.hash_static_fields(body)
+        codec.compute_anti_entropy_checksums(encoded_record)
+        static_fields_hash = codec.hash_static_fields(encoded_record)
         change_kind = self.anti_entropy_digests.update_record_hashes_by_key_hash(
             self._current_key_hash,
             codec.live_data_fingerprint,
@@ -114,9 +114,9 @@ class ChangeEncoder:
         if change_kind == _UPDATE_RESULT_DELTA_SUFFICES:
             # count it before the batch can be closed
             self._delta_record_count += self._current_table_id not in self.unreplicated_table_ids
-            self._append_change(codec.encode_delta(body, static_fields_hash))
+            self._append_change(codec.encode_delta(encoded_record, static_fields_hash))
         elif change_kind:
-            self._append_change(body)
+            self._append_change(encoded_record)
         return 0
 
     def _append_change(self, body: bytes) -> int:

@@ -382,13 +382,15 @@ class Cluster:
         if frame.body[:1] == b"\1":
             self.quota_coordinator.on_peer_stopped(link.peer_node_id)
 
-    def announce_shutdown(self, accepts_no_calls: bool = False) -> None:
+    def announce_shutdown(self, has_stopped_routing_calls: bool = False) -> None:
         """Tell all peers that this node is shutting down, with a cluster BYE frame (not a SIP BYE).
 
-        The peers then need not wait for the heartbeat timeout. `accepts_no_calls` is True if no
-        worker is left that could route a call to a gateway.
+        The peers then need not wait for the heartbeat timeout. `has_stopped_routing_calls` is True
+        if no worker is left that could route a call to a gateway.
         """
-        self.outbox.send_shutdown_notice(tuple(self.link_by_peer), bytes((accepts_no_calls,)))
+        self.outbox.send_shutdown_notice(
+            tuple(self.link_by_peer), bytes((has_stopped_routing_calls,))
+        )
 
     # -- tags, counts, administration --------------------------------------------------------------
 

@@ -34,7 +34,7 @@ cdef class AntiEntropyDigests:
     ) except -1
     cpdef int prefetch_record_hash_into_cpu_cache(self, unsigned long long key_hash) except -1
     @cython.locals(record=tuple, table="unsigned int", key=bytes)
-    cpdef int prefetch_records(self, list records) except -1
+    cpdef int prefetch_record_hashes(self, list records) except -1
     @cython.locals(
         old_live="unsigned long long", live_table=RecordContentHashTable,
         old_tombstones="unsigned long long", change="unsigned long long", offset=Py_ssize_t,
@@ -49,7 +49,7 @@ cdef class AntiEntropyDigests:
         unsigned long long live_data_hash,
                      unsigned long long tombstone_hash) except -1
     @cython.locals(record=tuple, table=int, key=bytes, body=bytes, codec=RecordCodec)
-    cpdef update_records(self, dict codecs, list records)
+    cpdef update_checksums_of_records(self, dict codecs, list records)
     @cython.locals(p="const unsigned char *", q="const unsigned char *", differences=bytearray,
                    out="unsigned char *", bucket=Py_ssize_t)
     cpdef bytes differing_buckets(self, bytes peer_checksums)

@@ -132,7 +132,7 @@ class AntiEntropyDigests:
         self._live_record_fingerprints.prefetch(key_hash)
         return 0
 
-    def prefetch_records(self, records: Sequence[ReplicatedRecord]) -> int:
+    def prefetch_record_hashes(self, records: Sequence[ReplicatedRecord]) -> int:
         """Prefetch the stored content hashes of records into the CPU cache before an update."""
         for record in records:
             table, key, _ = record
@@ -193,7 +193,7 @@ class AntiEntropyDigests:
             and self._tombstone_fingerprints.get(key_hash, 0) == tombstone_hash
         )
 
-    def update_records(
+    def update_checksums_of_records(
         self, codecs: Mapping[int, RecordCodec], records: Sequence[ReplicatedRecord]
     ) -> None:
         """Include `records` in the checksums that this node compares with its peers.

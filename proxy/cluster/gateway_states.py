@@ -116,7 +116,7 @@ class GatewayStateStore:
             if payload is None:
                 tombstone = merge.encode_tombstone(version, self.local_node_id)
             else:
-                tombstone = merge.encode_live_record(version, self.local_node_id, payload)
+                tombstone = merge.encode_non_tombstone_record(version, self.local_node_id, payload)
             if write_gateway_state_if_unchanged(self.table, key, cas_token, tombstone):
                 return True
         raise LockTimeout(f"too many concurrent changes to the state of {key!r}")

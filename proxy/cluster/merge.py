@@ -22,11 +22,14 @@ RECORD_HEADER_BYTES = 16
 TOMBSTONE_FLAG = 1
 
 
-def encode_live_record(version: int, origin: int, payload: bytes, expires: int = 0) -> bytes:
-    """Encode a replicated record that holds data, as opposed to a deletion marker. `origin` is the
-    ID of the writing node. `expires` is the expiry time in Unix seconds, or 0 for never.
+def encode_non_tombstone_record(
+    version: int, origin_node_id: int, payload: bytes, expires_at_s: int = 0
+) -> bytes:
+    """Encode a replicated record that holds data, as opposed to a deletion marker. `origin_node_id`
+    is the ID of the writing node. `expires_at_s` is the expiry time in Unix seconds, or 0 for
+    never.
     """
-    return RECORD_HEADER_STRUCT.pack(version, origin, 0, 0, expires) + payload
+    return RECORD_HEADER_STRUCT.pack(version, origin_node_id, 0, 0, expires_at_s) + payload
 
 
 def encode_tombstone(version: int, origin: int) -> bytes:

@@ -219,7 +219,7 @@ class HelloMessage(NamedTuple):
         """Parse the body of a HELLO frame, with which a peer subscribes to this node's record
         changes.
         """
-        hello_id, epoch, position, wall_ms, count = unpack(_HELLO_STRUCT, body, 0)
+        hello_id, epoch, position, wall_ms, count = unpack_integers(_HELLO_STRUCT, body, 0)
         tables = read_bytes(body, _HELLO_STRUCT.size, count)
         offset = _HELLO_STRUCT.size + count
         fingerprint = (
@@ -253,7 +253,7 @@ class WelcomeMessage(NamedTuple):
         """Parse the body of a WELCOME frame, with which a peer accepts this node's subscription to
         its record changes.
         """
-        hello_id, position, is_resumed = unpack(_WELCOME_STRUCT, body, 0)
+        hello_id, position, is_resumed = unpack_integers(_WELCOME_STRUCT, body, 0)
         return cls(hello_id, position, bool(is_resumed))
 
 
@@ -282,7 +282,7 @@ class ReplicationAck(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> ReplicationAck:
         """Parse the body of the cluster frame in which a peer acknowledges replicated changes."""
-        epoch, credit, has_gap, is_complete = unpack(_REPLICATION_ACK_STRUCT, body, 0)
+        epoch, credit, has_gap, is_complete = unpack_integers(_REPLICATION_ACK_STRUCT, body, 0)
         return cls(epoch, credit, bool(has_gap), bool(is_complete))
 
 
@@ -309,7 +309,7 @@ class SnapshotRequest(NamedTuple):
         """Parse the body of a SNAPSHOT_REQUEST frame, in which a peer asks for the records that
         differ from its own.
         """
-        request_id, buckets = unpack(_SNAPSHOT_REQUEST_STRUCT, body, 0)
+        request_id, buckets = unpack_integers(_SNAPSHOT_REQUEST_STRUCT, body, 0)
         if buckets != CHECKSUM_BUCKET_COUNT:
             raise BadClusterFrame(
                 f"checksums for {buckets} buckets instead of {CHECKSUM_BUCKET_COUNT}"
@@ -333,7 +333,7 @@ class SnapshotEnd(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> SnapshotEnd:
         """Parse the body of a SNAPSHOT_END frame, which ends a bulk copy of a peer's records."""
-        return cls(*unpack(_SNAPSHOT_END_STRUCT, body, 0))
+        return cls(*unpack_integers(_SNAPSHOT_END_STRUCT, body, 0))
 
 
 class SnapshotAck(NamedTuple):
@@ -354,7 +354,7 @@ class SnapshotAck(NamedTuple):
         """Parse the body of a SNAPSHOT_ACK frame, in which a peer acknowledges part of a bulk copy
         of this node's records.
         """
-        request_id, has_gap = unpack(_SNAPSHOT_ACK_STRUCT, body, 0)
+        request_id, has_gap = unpack_integers(_SNAPSHOT_ACK_STRUCT, body, 0)
         return cls(request_id, bool(has_gap))
 
 
@@ -414,13 +414,13 @@ class ClusterHeartbeat(NamedTuple):
             snapshot_count,
             enabled,
             count,
-        ) = unpack(_HEARTBEAT_STRUCT, body, 0)
+        ) = unpack_integers(_HEARTBEAT_STRUCT, body, 0)
         if count > bounds.MAX_CLUSTER_NODES:
             raise BadClusterFrame(f"too many neighbours: {count}")
         offset = _HEARTBEAT_STRUCT.size
         neighbours = []
         for _ in range(count):
-            node, is_two_way = unpack(_HEARTBEAT_PEER_STRUCT, body, offset)
+            node, is_two_way = unpack_integers(_HEARTBEAT_PEER_STRUCT, body, offset)
             neighbours.append((node, bool(is_two_way)))
             offset += _HEARTBEAT_PEER_STRUCT.size
         tags, offset = cls._decode_sharing_tags(body, offset)
@@ -454,7 +454,9 @@ class ClusterHeartbeat(NamedTuple):
         offset += 2
         tags = []
         for _ in range(count):
-            epoch, active_node, length = unpack(_HEARTBEAT_SHARING_TAG_STRUCT, body, offset)
+            epoch, active_node, length = unpack_integers(
+                _HEARTBEAT_SHARING_TAG_STRUCT, body, offset
+            )
             offset += _HEARTBEAT_SHARING_TAG_STRUCT.size
             tags.append(
                 (_decode_sharing_tag_name(read_bytes(body, offset, length)), epoch, active_node)
@@ -490,7 +492,7 @@ class CallAndRateCountsMessage(NamedTuple):
         offset = 2
         counts = []
         for _ in range(entry_count):
-            count, kind, length = unpack(_PROFILE_OR_RATE_COUNT_STRUCT, body, offset)
+            count, kind, length = unpack_integers(_PROFILE_OR_RATE_COUNT_STRUCT, body, offset)
             offset += _PROFILE_OR_RATE_COUNT_STRUCT.size
             counts.append((kind, read_bytes(body, offset, length), count))
             offset += length
@@ -502,16 +504,16 @@ def decode_snapshot_request_id(body: bytes) -> int:
 
     `body` is the body of a SNAPSHOT or SNAPSHOT_DEFERRED frame.
     """
-    request_id: int = unpack(SNAPSHOT_HEADER_STRUCT, body, 0)[0]
+    request_id: int = unpack_integers(SNAPSHOT_HEADER_STRUCT, body, 0)[0]
     return request_id
 
 
-def unpack(struct_format: Struct, body: bytes, offset: int) -> tuple[int, ...]:
+def unpack_integers(struct_format: Struct, frame_body: bytes, offset: int) -> tuple[int, ...]:
     """Unpack integers at `offset`; raise `BadClusterFrame` if the body is too short."""
     try:
-        return struct_format.unpack_from(body, offset)
+        return struct_format.unpack_from(frame_body, offset)
     except error:
-        raise BadClusterFrame(f"a truncated body of {len(body)} bytes") from None
+        raise BadClusterFrame(f"a truncated body of {len(frame_body)} bytes") from None
 
 
 def read_bytes(body: bytes, offset: int, length: int) -> bytes:

@@ -43,7 +43,7 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
         ack_wait_ms >= _LAG_WARNING_THRESHOLD_MS
         or sender.frames_in_flight >= sender.max_frames_in_flight
     ):
-        missing_changes = describe_missing_changes(
+        missing_changes = describe_changes_peer_is_missing(
             cluster.replication.backlog_of_local_changes, sender.acked_backlog_position
         )
         if ack_wait_ms < _REPLICATION_STALL_THRESHOLD_MS:
@@ -67,16 +67,19 @@ def _describe_unreachable_peer(last_seen_at: int, is_alive: bool, now: int) -> s
     )
 
 
-def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:
+def describe_changes_peer_is_missing(backlog: ReplicationBacklog, peer_position: int) -> str:
     """Return a text for operators about the changes that a peer has not yet received.
 
-    `position` is how far the peer has got in the replication backlog. The text gives counts per
-    table, such as "2 contacts, 1 call", or only a total if there are many changes.
+    `peer_position` is how far the peer has got in the replication backlog. The text gives counts
+    per table, such as "2 contacts, 1 call", or only a total if there are many changes.
     """
-    count = backlog.next_change_position - position
-    if count > _MAX_MISSING_CHANGES_SHOWN_BY_TABLE or position < backlog.oldest_change_position:
+    count = backlog.next_change_position - peer_position
+    if (
+        count > _MAX_MISSING_CHANGES_SHOWN_BY_TABLE
+        or peer_position < backlog.oldest_change_position
+    ):
         return f"{count} changes"
-    count_by_table = Counter(table for table, _ in {*backlog.changes_since(position, count)})
+    count_by_table = Counter(table for table, _ in {*backlog.changes_since(peer_position, count)})
     return ", ".join(
         f"{total} {_RECORD_DISPLAY_NAME_BY_TABLE.get(table, 'record')}{'s' * (total > 1)}"
         for table, total in sorted(count_by_table.items())

@@ -46,7 +46,7 @@ class LocalGatewayQuota:
     last_assignment_serial: int = 0  # serial number of the last assignment applied
     needs_report_to_leader: bool = True
 
-    def to_report(self, gateway_name: bytes) -> GatewayQuotaReport:
+    def build_quota_report(self, gateway_name: bytes) -> GatewayQuotaReport:
         """Build the report of this node's concurrent call quota and usage for the gateway
         `gateway_name`.
 
@@ -216,7 +216,7 @@ class QuotaAllocator:
         reports = (
             peer_reports
             if local_quota is None
-            else {**peer_reports, self.local_node_id: local_quota.to_report(gateway_name)}
+            else {**peer_reports, self.local_node_id: local_quota.build_quota_report(gateway_name)}
         )
         if not reports:
             return {}

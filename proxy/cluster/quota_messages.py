@@ -24,7 +24,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import NamedTuple
 
-from proxy.cluster.messages import read_bytes, unpack
+from proxy.cluster.messages import read_bytes, unpack_integers
 from proxy.cluster.quota_division import NodeChannelUsage
 from proxy.errors import BadClusterFrame
 from proxy.limits import bounds
@@ -74,13 +74,15 @@ class QuotaReportMessage(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> QuotaReportMessage:
         """Parse the body of a gateway quota report (a QUOTA_REPORT frame)."""
-        leader, leader_epoch, session, total, number = unpack(_QUOTA_REPORT_HEADER_STRUCT, body, 0)
+        leader, leader_epoch, session, total, number = unpack_integers(
+            _QUOTA_REPORT_HEADER_STRUCT, body, 0
+        )
         if number > bounds.MAX_CLUSTER_COUNTERS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of gateway quotas: {number}")
         offset = _QUOTA_REPORT_HEADER_STRUCT.size
         reports = []
         for _ in range(number):
-            serial, limit, quota, calls, rejected, orphaned, size = unpack(
+            serial, limit, quota, calls, rejected, orphaned, size = unpack_integers(
                 _QUOTA_REPORT_ENTRY_STRUCT, body, offset
             )
             offset += _QUOTA_REPORT_ENTRY_STRUCT.size
@@ -127,13 +129,13 @@ class QuotaAssignmentMessage(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> QuotaAssignmentMessage:
         """Parse the body of a gateway quota assignment (a QUOTA_ASSIGNMENT frame)."""
-        session, entry_count = unpack(_QUOTA_ASSIGNMENT_HEADER_STRUCT, body, 0)
+        session, entry_count = unpack_integers(_QUOTA_ASSIGNMENT_HEADER_STRUCT, body, 0)
         if entry_count > bounds.MAX_CLUSTER_COUNTERS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of quota assignments: {entry_count}")
         offset = _QUOTA_ASSIGNMENT_HEADER_STRUCT.size
         assignments = []
         for _ in range(entry_count):
-            serial, quota, size = unpack(_QUOTA_ASSIGNMENT_ENTRY_STRUCT, body, offset)
+            serial, quota, size = unpack_integers(_QUOTA_ASSIGNMENT_ENTRY_STRUCT, body, offset)
             offset += _QUOTA_ASSIGNMENT_ENTRY_STRUCT.size
             assignments.append(QuotaAssignment(read_bytes(body, offset, size), serial, quota))
             offset += size

@@ -305,7 +305,7 @@ class QuotaCoordinator:
             self.local_quotas[name].needs_report_to_leader = False
 
     def _send_usage_report(self, link: PeerLink, gateway_names: list[bytes]) -> None:
-        entries = tuple(self.local_quotas[name].to_report(name) for name in gateway_names)
+        entries = tuple(self.local_quotas[name].build_quota_report(name) for name in gateway_names)
         total = len(self.local_quotas) if link.peer_node_id == self.leader_node_id else 0
         message = QuotaReportMessage(
             self.leader_node_id, self._leader_run_id, self._session_id_with_leader, total, entries

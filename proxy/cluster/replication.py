@@ -30,7 +30,7 @@ from proxy.cluster.messages import (
     HelloMessage,
     ReplicationAck,
     WelcomeMessage,
-    unpack,
+    unpack_integers,
 )
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.store import CHANGES_LOST_SENTINEL, RecordExpiryCutoffs, ReplicatedTables
@@ -124,7 +124,7 @@ class Replication:
         records, cursor = self.replicated_tables.scan_records(
             self.checksum_scan_cursor, _RECORDS_PER_CHECKSUM_SCAN_STEP
         )
-        self.checksums_of_records.update_records(
+        self.checksums_of_records.update_checksums_of_records(
             self.replicated_tables.record_codec_by_table_id, records
         )
         self.checksum_scan_cursor = cursor if cursor else -1
@@ -147,7 +147,7 @@ class Replication:
         if unsupported == self.tables_unsupported_by_peers:
             return
         self.tables_unsupported_by_peers = unsupported
-        self.replicated_tables.exclude_tables(unsupported)
+        self.replicated_tables.set_tables_excluded_from_replication(unsupported)
         self._restart_checksum_scan()
         self.schedule_resync(now)
 
@@ -463,7 +463,7 @@ class Replication:
 
         The batch is acknowledged only after its records have been stored.
         """
-        (start_position,) = unpack(CHANGE_BATCH_HEADER_STRUCT, frame.body, 0)
+        (start_position,) = unpack_integers(CHANGE_BATCH_HEADER_STRUCT, frame.body, 0)
         records = decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size)
         self.validate_records(records)
         receiver = link.receiver
@@ -518,7 +518,7 @@ class Replication:
             ]
         cutoffs = self.compute_expiry_cutoffs(wall_ms)
         self.replicated_tables.prefetch_into_cpu_cache(records)
-        self.checksums_of_records.prefetch_records(records)
+        self.checksums_of_records.prefetch_record_hashes(records)
         outcome = 1
         applied_count = 0
         for table, key, body in records:

@@ -33,7 +33,7 @@ class ReplicatedTables(Protocol):
     # the record body before the last `ReplicatedTables.merge_peer_record`
     record_body_before_last_merge: bytes | None
 
-    def exclude_tables(self, tables: set[int]) -> None:
+    def set_tables_excluded_from_replication(self, table_ids: set[int]) -> None:
         """Set the tables whose changes are neither sent to peers nor accepted from them.
 
         The new set replaces the previous one.

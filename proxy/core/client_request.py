@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.locate import NextHopResult, next_hop, with_default_transport
+from proxy.core.next_hop.locate import NextHopResult, copy_uri_with_default_transport, next_hop
 from proxy.errors import BadMessage, NextHopUnreachable
 from proxy.limits.counters import CLIENT_TRANSACTIONS_CREATED, REJECTED_AT_TRANSACTION_LIMIT
 from proxy.sip.address import Address, parse_hostport_with_uri_params
@@ -101,7 +101,7 @@ class UacRequest(TransactionUser):
             self._send(address)
             return
         try:
-            next_hop_uri = with_default_transport(
+            next_hop_uri = copy_uri_with_default_transport(
                 parse_uri(uri), identity.outbound_transport(self.preferred_listener)
             )
             hop = next_hop(next_hop_uri, identity.transports)

@@ -3,4 +3,4 @@ from proxy.sip.message cimport Message, parse
 
 cdef int CSEQ
 
-cpdef Message response_with_cseq(Message message, unsigned int cseq)
+cpdef Message copy_response_with_cseq(Message response, unsigned int cseq)

@@ -46,12 +46,12 @@ def outgoing_cseq(forwarding_state: ForwardingState) -> int:
     """Return the CSeq number with which a request is forwarded, after this server has changed
     it.
     """
-    return int(forwarding_state.header_changes().changed_value(CSEQ).split()[0])
+    return int(forwarding_state.header_changes().new_header_value(CSEQ).split()[0])
 
 
-def response_with_cseq(message: Message, cseq: int) -> Message:
+def copy_response_with_cseq(response: Message, cseq: int) -> Message:
     """Return a copy of a response with its CSeq number set to `cseq`."""
-    index = message.first_header_index(CSEQ)
-    start, end = message.value_start[index], message.value_end[index]
-    value = b"%d %b" % (cseq, message.cseq_method.encode())
-    return parse(message.data[:start] + value + message.data[end:])
+    index = response.first_header_index(CSEQ)
+    start, end = response.value_start[index], response.value_end[index]
+    value = b"%d %b" % (cseq, response.cseq_method.encode())
+    return parse(response.data[:start] + value + response.data[end:])

@@ -8,7 +8,7 @@ from proxy.core.privacy import (
     IDENTITY_HEADERS,
     asks_for_identity_privacy,
     has_privacy_header,
-    is_trusted,
+    is_trusted_address,
 )
 from proxy.core.targets import target_for_request_uri
 from proxy.errors import BadMessage, NextHopUnreachable
@@ -47,6 +47,6 @@ def _strip_asserted_identity_if_untrusted(
         )
     except (BadMessage, NextHopUnreachable):
         return
-    if address is None or not is_trusted(worker, address):
+    if address is None or not is_trusted_address(worker, address):
         for name in IDENTITY_HEADERS:
             forwarding_state.header_changes().remove(name)

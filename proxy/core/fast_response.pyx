@@ -222,13 +222,13 @@ cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener)
     stats = worker.counters
     stats.add(RESPONSES_RECEIVED, 1)
     stats.add(STATEFUL_RESPONSES_RECEIVED, 1)
-    layer.account_for_message_size(client, end)
+    layer.count_message_size_against_capacity(client, end)
     if status > 100:
         datagram = PyBytes_FromStringAndSize(NULL, via_start + offsets.body_end - via_end)
         out = PyBytes_AS_STRING(datagram)
         memcpy(out, p, via_start)
         memcpy(out + via_start, p + via_end, offsets.body_end - via_end)
-    if layer.run_transition(
+    if layer.apply_event_to_state_machine(
         client, RECEIVED_1XX if status < 200 else RECEIVED_2XX, None, worker.now
     ):
         branch.forwarded_response = datagram

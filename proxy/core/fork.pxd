@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.cseq cimport response_with_cseq
+from proxy.core.cseq cimport copy_response_with_cseq
 from proxy.core.hooks cimport DialogObserver, Feature, get_topology_hiding_hooks
 from proxy.registrar.lookup cimport Target
 from proxy.core.branch cimport Branch, group_by_q

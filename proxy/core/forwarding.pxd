@@ -4,7 +4,7 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.nat cimport caller_nat_address
 from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.core.signing.flow_token cimport (
-    contact_with_address, flow_token, nat_address_from_flow_tokens,
+    rewrite_contact_with_nat_address, build_flow_token, nat_address_from_flow_tokens,
 )
 from proxy.core.next_hop.flows cimport format_connection_id
 from proxy.core.header_changes cimport HeaderChanges
@@ -12,7 +12,7 @@ from proxy.core.next_hop.locate cimport (
     NextHop,
     hop_address_if_ip_literal,
     next_hop,
-    with_default_transport,
+    copy_uri_with_default_transport,
 )
 from proxy.core.privacy cimport asks_for_identity_privacy
 from proxy.core.local_names cimport ServerIdentity
@@ -77,7 +77,7 @@ cdef class ForwardingState:
     @cython.locals(source=Address)
     cpdef bytes top_via_with_received(self)
     cpdef HeaderChanges header_changes(self)
-    cpdef rewrite_dialog_header(self, int header, bytes value)
+    cpdef rewrite_from_to_or_call_id(self, int header_id, bytes value)
     cpdef set_request_uri(self, bytes uri)
     cdef remove_single_route_header(self, bytes dialog_id, bytes flow_tokens)
     cpdef bytes nat_address_from_flow_token(self, bytes contact)

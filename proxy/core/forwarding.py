@@ -12,14 +12,18 @@ from proxy.constants import FIRST_STREAM_LISTENER_ID
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.next_hop.flows import format_connection_id
-from proxy.core.next_hop.locate import hop_address_if_ip_literal, next_hop, with_default_transport
+from proxy.core.next_hop.locate import (
+    copy_uri_with_default_transport,
+    hop_address_if_ip_literal,
+    next_hop,
+)
 from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, strip_identity_headers
 from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
     CALLER_FLOW_TOKEN_PARAM,
-    contact_with_address,
-    flow_token,
+    build_flow_token,
     nat_address_from_flow_tokens,
+    rewrite_contact_with_nat_address,
 )
 from proxy.core.signing.from_to_token import (
     CALLER_CONTACT_TOKEN_PARAM,
@@ -126,12 +130,12 @@ class ForwardingState:
             self.pending_header_changes = HeaderChanges(self.message)
         return self.pending_header_changes
 
-    def rewrite_dialog_header(self, header: int, value: bytes) -> None:
+    def rewrite_from_to_or_call_id(self, header_id: int, value: bytes) -> None:
         """Rewrite From, To or Call-ID; `ReplyRewriter` restores the original in responses."""
-        index = self.message.first_header_index(header)
+        index = self.message.first_header_index(header_id)
         if not self.headers_before_rewrite:
             self.headers_before_rewrite = {}
-        self.headers_before_rewrite[header] = self.message.value(index)
+        self.headers_before_rewrite[header_id] = self.message.value(index)
         self.cached_route_params_for_caller = None  # the token includes From and To
         self.header_changes().set_line_value(index, value)
 
@@ -177,7 +181,7 @@ class ForwardingState:
         nat_address = caller_nat_address(message, self.source)
         if not nat_address or (
             self.pending_header_changes is not None
-            and self.pending_header_changes.changed_value(CONTACT)
+            and self.pending_header_changes.new_header_value(CONTACT)
         ):
             return
         contact = contact_uri(message.value(index))
@@ -192,7 +196,9 @@ class ForwardingState:
             )
             != nat_address
         ):
-            self.header_changes().set_line_value(index, contact_with_address(contact, nat_address))
+            self.header_changes().set_line_value(
+                index, rewrite_contact_with_nat_address(contact, nat_address)
+            )
 
     def get_remaining_routes(self) -> list[bytes]:
         """Return the Route values that remain after our own are removed."""
@@ -313,7 +319,7 @@ class ForwardingState:
             return parse_uri(b"sip:" + target.received)
         else:
             uri = parse_uri(target.uri)
-        return with_default_transport(
+        return copy_uri_with_default_transport(
             uri, self.worker.server_identity.outbound_transport(self.outgoing_listener)
         )
 
@@ -341,7 +347,9 @@ class ForwardingState:
             self.source_host_and_connection = (
                 source.host + format_connection_id(source) if source.flow else source.host
             )
-        target_hash = signer.target_hash(target.uri, target.received, target.path, attempt)
+        target_hash = signer.hash_target_for_via_branch(
+            target.uri, target.received, target.path, attempt
+        )
         return signer.make_via_branch(
             self.message, self.source_host_and_connection, self.get_loop_hash(), target_hash
         )
@@ -358,11 +366,11 @@ class ForwardingState:
         message, identity = self.message, self.worker.server_identity
         changes, own_lines = self.pending_header_changes, target.headers
         if target.methods and asks_for_identity_privacy(message, changes):  # phones are not trusted
-            changes = self.header_changes().copy_without(IDENTITY_HEADERS)
+            changes = self.header_changes().copy_with_headers_removed(IDENTITY_HEADERS)
             own_lines = strip_identity_headers(own_lines)
         if target.removed_headers is not None:
             changes = self.header_changes() if changes is None else changes
-            changes = changes.copy_without(target.removed_headers)
+            changes = changes.copy_with_headers_removed(target.removed_headers)
         new_lines = _request_buffer
         new_lines.reset()
         if changes is not None:
@@ -506,7 +514,7 @@ class ForwardingState:
         contact = message.header(CONTACT)
         if contact is None or (
             self.pending_header_changes is not None
-            and self.pending_header_changes.changed_value(CONTACT)
+            and self.pending_header_changes.new_header_value(CONTACT)
         ):
             return False
         if not message.to_tag:
@@ -552,14 +560,14 @@ class ForwardingState:
             nat_address = caller_nat_address(self.message, self.source)
             if nat_address:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
-                self.cached_route_params_for_caller += flow_token(
+                self.cached_route_params_for_caller += build_flow_token(
                     signer, CALLER_FLOW_TOKEN_PARAM, call_id, contact, nat_address
                 )
         tokens = self.cached_route_params_for_caller
         if self.extra_route_params:
             tokens += self.extra_route_params
         if target.received and not target.path:
-            tokens += flow_token(
+            tokens += build_flow_token(
                 signer, CALLEE_FLOW_TOKEN_PARAM, call_id, target.uri, target.received
             )
         if target.our_name and self._must_replace_contact(target):
@@ -579,7 +587,7 @@ class ForwardingState:
                 values[offset] = (
                     b"<" + parse_name_addr(self.headers_before_rewrite[header]).uri + b">"
                 )
-                name_addr = parse_name_addr(self.pending_header_changes.changed_value(header))
+                name_addr = parse_name_addr(self.pending_header_changes.new_header_value(header))
                 values[offset + 1] = name_addr.raw[
                     : len(name_addr.raw) - len(name_addr.params) - bool(name_addr.params)
                 ]
@@ -604,14 +612,14 @@ class ForwardingState:
             headers = ((FROM, message.from_addr, callee), (TO, message.to_addr, caller))
         for header, address, new_value in headers:
             if new_value:
-                self.rewrite_dialog_header(
+                self.rewrite_from_to_or_call_id(
                     header, new_value + (b";" + address.params if address.params else b"")
                 )
 
     def anonymize_from(self) -> None:
         """Replace From with the anonymous URI, keeping the caller's tag."""
         params = self.message.from_addr.params
-        self.rewrite_dialog_header(FROM, ANONYMOUS_FROM + (b";" + params if params else b""))
+        self.rewrite_from_to_or_call_id(FROM, ANONYMOUS_FROM + (b";" + params if params else b""))
 
     def _add_record_route_entry(
         self,

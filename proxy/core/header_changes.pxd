@@ -25,13 +25,13 @@ cdef class HeaderChanges:
     @cython.locals(other_edits=list)
     cpdef set_line_value(self, int index, bytes value)
     @cython.locals(header_changes=HeaderChanges)
-    cpdef HeaderChanges copy_without(self, tuple names)
+    cpdef HeaderChanges copy_with_headers_removed(self, tuple header_names)
 
     @cython.locals(values=list, line=bytes)
     cpdef list values_after_changes(self, bytes name)
     cpdef bint has_added_header(self, int header) except -1
     @cython.locals(first_index=int, index=int, value=bytes, line=bytes)
-    cpdef bytes changed_value(self, int header)
+    cpdef bytes new_header_value(self, int header_id)
 
 @cython.locals(value=bytes, uri=bytes, is_unusable=bint)
 cpdef bytes contact_uri_set_by_policy(HeaderChanges changes, ServerIdentity server_identity)

@@ -121,12 +121,12 @@ class HeaderChanges:
         other_edits.append((index, value))
         self.line_edits = tuple(other_edits)
 
-    def copy_without(self, names: tuple[bytes, ...]) -> HeaderChanges:
-        """Return a copy of these changes that also removes the headers in `names`."""
+    def copy_with_headers_removed(self, header_names: tuple[bytes, ...]) -> HeaderChanges:
+        """Return a copy of these changes that also removes the headers in `header_names`."""
         header_changes = HeaderChanges(self.message)
         header_changes.lines_to_insert = list(self.lines_to_insert)
         header_changes.line_edits = self.line_edits
-        for name in names:
+        for name in header_names:
             header_changes.remove(name)
         return header_changes
 
@@ -149,14 +149,14 @@ class HeaderChanges:
                 return True
         return False
 
-    def changed_value(self, header: int) -> bytes:
+    def new_header_value(self, header_id: int) -> bytes:
         """Return the new value of a header's first line, or empty bytes if it is unchanged."""
-        first_index = self.message.first_header_index(header)
+        first_index = self.message.first_header_index(header_id)
         for index, value in self.line_edits:
             if index == first_index and value is not None:
                 return value
         for line in self.lines_to_insert:
-            if _header_id_of_line(line) == header:
+            if _header_id_of_line(line) == header_id:
                 return line.partition(b":")[2].strip()
         return b""
 
@@ -171,7 +171,7 @@ def change_body(
     """
     validate_header_value(content_type)
     index = message.first_header_index(CONTENT_TYPE)
-    content_type = content_type or changes.changed_value(CONTENT_TYPE)
+    content_type = content_type or changes.new_header_value(CONTENT_TYPE)
     body_type = content_type or (message.value(index) if index >= 0 else b"")
     if body and not body_type:
         raise ValueError("content_type is required when adding a body to a message that has none")
@@ -191,7 +191,7 @@ def contact_uri_set_by_policy(
     The result is also empty if the URI is malformed, too long for a dialog record, or points to
     this server. Only the policy could route a request to a URI of this server.
     """
-    value = b"" if changes is None else changes.changed_value(CONTACT)
+    value = b"" if changes is None else changes.new_header_value(CONTACT)
     if not value:
         return b""
     uri = contact_uri(value)

@@ -14,7 +14,7 @@ from proxy.core.reject_reasons import (
     is_challenge_meant_for_caller,
     record_branch_failure,
 )
-from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD, user_at_host
+from proxy.dialog.ended_call import FAILURE_DETAILS_FIELD, extract_user_at_host
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.uri import parse_uri
 
@@ -38,8 +38,8 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
         HistoryEvent(
             EventKind.CALL if is_call else EventKind.REFUSED,
             request.worker.wall_ms,
-            account if is_anonymous else user_at_host(party_uri),
-            user_at_host(message.to_uri) if is_call else b"",
+            account if is_anonymous else extract_user_at_host(party_uri),
+            extract_user_at_host(message.to_uri) if is_call else b"",
             request.source.hostport,
             message.call_id if is_call else b"",
             cdr_fields.get(b"refuser", b""),

@@ -70,8 +70,8 @@ cdef class TopologyHidingHooks:
     cpdef bytes unmask_replaces_header(self, bytes value)
     cpdef object find_hiding_state_of_invite(self, Message request)
     cpdef bytes build_outgoing_request(
-        self, ForwardingState forwarding_state, Target target, bytes branch, int listener,
-        int breadth)
+        self, ForwardingState forwarding_state, Target target, bytes via_branch, int listener,
+        int max_breadth)
     cpdef bytes rewrite_response(self, Message response, bytes datagram, Dialog dialog)
     cpdef bytes hide_topology_in_generated_response(
         self, ForwardingState forwarding_state, bytes datagram

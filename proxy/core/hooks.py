@@ -469,9 +469,9 @@ class TopologyHidingHooks:
         self,
         forwarding_state: ForwardingState,
         target: Target,
-        branch: bytes,
+        via_branch: bytes,
         listener: int,
-        breadth: int,
+        max_breadth: int,
     ) -> bytes:
         """Build the request for one branch as `ForwardingState.build_branch_request` does, with the
         topology hidden.

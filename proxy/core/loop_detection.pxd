@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.core.signing.signer cimport BranchAndRouteSigner, hex_digits
+from proxy.core.signing.signer cimport BranchAndRouteSigner, format_fixed_width_hex
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.constants import OWN_VIA_BRANCH_LENGTH
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.flows import response_destination
-from proxy.core.signing.signer import hex_digits
+from proxy.core.signing.signer import format_fixed_width_hex
 from proxy.limits import bounds
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
@@ -29,7 +29,7 @@ def has_looped(forwarding_state: ForwardingState, source: Address) -> bool:
         return False  # a request that passed here has at least two Vias
     if message.via_count > MAX_SPIRALS and spiral_count(forwarding_state) > MAX_SPIRALS:
         return True
-    loop_hash = hex_digits(forwarding_state.get_loop_hash(), 8)
+    loop_hash = format_fixed_width_hex(forwarding_state.get_loop_hash(), 8)
     values = message.values(VIA)
     for index in range(len(values) - 1):
         if loop_hash in values[index]:

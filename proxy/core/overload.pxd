@@ -4,7 +4,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.shm.location_table cimport LocationTable
 from proxy.sip.address cimport Address
 from proxy.core.hooks cimport Feature
-from proxy.core.proxy_request cimport make_request
+from proxy.core.proxy_request cimport make_proxy_request
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 

@@ -7,7 +7,7 @@ It runs after transaction matching, so retransmissions of accepted requests are 
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import make_request
+from proxy.core.proxy_request import make_proxy_request
 from proxy.errors import BadMessage
 from proxy.limits import overload
 from proxy.limits.counters import (
@@ -73,7 +73,7 @@ def reject_if_overloaded(
     )
     if verdict == VERDICT_REJECT:
         worker.counters.add(SHED_WITH_503, 1)
-        make_request(worker, message, source, listener).reject(
+        make_proxy_request(worker, message, source, listener).reject(
             503, retry_after_header(shedder, request_hash)
         )
     return True

@@ -107,7 +107,7 @@ def proxy_authorization_realm(message: Message) -> bytes:
     return b""
 
 
-def is_trusted(worker: WorkerContext, address: Address) -> bool:
+def is_trusted_address(worker: WorkerContext, address: Address) -> bool:
     """Return True if an address is a gateway or in the `address` table (the trust domain)."""
     return any(
         feature.is_in_trust_domain(address)
@@ -123,7 +123,7 @@ def edits_to_remove_asserted_identity(
     They remove P-Asserted-Identity and similar headers. There are none if the response does not ask
     for privacy or the caller is trusted.
     """
-    if not asks_for_identity_privacy(response, None) or is_trusted(worker, caller):
+    if not asks_for_identity_privacy(response, None) or is_trusted_address(worker, caller):
         return ()
     return tuple(
         (index, None)

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.proxy_request cimport ProxyRequest, make_request
+from proxy.core.proxy_request cimport ProxyRequest, make_proxy_request
 from proxy.core.hooks cimport get_topology_hiding_hooks
 from proxy.limits.overload cimport LoadShedder
 from proxy.core.context cimport WorkerContext

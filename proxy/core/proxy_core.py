@@ -16,7 +16,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import PolicyHandler, get_topology_hiding_hooks
 from proxy.core.overload import reject_if_overloaded
 from proxy.core.policy_acks import UnmatchedAckDispatcher
-from proxy.core.proxy_request import ProxyRequest, make_request
+from proxy.core.proxy_request import ProxyRequest, make_proxy_request
 from proxy.core.stateless import (
     forward_ack_fast,
     forward_ack_without_policy,
@@ -95,7 +95,7 @@ class ProxyCore:
         self.policy_rewrites_caller_id = False
         self.ack_router: UnmatchedAckDispatcher | None = None  # None: the policy gets no ACKs
 
-    def set_ack_routing_by_policy(self, is_enabled: bool) -> None:
+    def set_pass_unmatched_acks_to_policy(self, is_enabled: bool) -> None:
         """Set whether the ACKs that match no transaction are passed to the policy."""
         self.ack_router = (self.ack_router or UnmatchedAckDispatcher()) if is_enabled else None
 
@@ -147,7 +147,7 @@ class ProxyCore:
                 continue
             listener, sockaddr, received_ns, data = datagrams[index]
             if shedder.shed_if_received_before_ns:
-                shedder.check_queueing_delay(received_ns)
+                shedder.flag_message_if_queued_too_long(received_ns)
             self._handle_datagram(parsed[index], data, sockaddr, listener)
 
     def _handle_datagram(self, parsed: object, data: bytes, sockaddr: bytes, listener: int) -> None:
@@ -276,14 +276,14 @@ class ProxyCore:
             if self.ack_router is not None or not forward_ack_fast(
                 worker, message, source, listener
             ):
-                self._receive_unmatched_ack(make_request(worker, message, source, listener))
+                self._receive_unmatched_ack(make_proxy_request(worker, message, source, listener))
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
-            self._receive_cancel(make_request(worker, message, source, listener))
+            self._receive_cancel(make_proxy_request(worker, message, source, listener))
         elif match == _REQUEST_FOR_NEW_TRANSACTION and not (
             worker.load_shedder.is_shedding
             and reject_if_overloaded(worker, message, source, listener)
         ):
-            make_request(worker, message, source, listener).run(self.policy)
+            make_proxy_request(worker, message, source, listener).run(self.policy)
 
     def _receive_unmatched_ack(self, ack: ProxyRequest) -> None:
         """Forward an ACK that matches no transaction, or let the policy route it."""

@@ -45,4 +45,6 @@ cpdef list lookup_contacts(ProxyRequest request, bytes uri, str method)
 @cython.locals(target=Target)
 cdef _check_targets(WorkerContext worker, list targets)
 @cython.locals(proxy_request=ProxyRequest, request_class=type)
-cpdef ProxyRequest make_request(WorkerContext worker, Message message, Address source, int listener)
+cpdef ProxyRequest make_proxy_request(
+    WorkerContext worker, Message message, Address source, int listener
+)

@@ -11,7 +11,7 @@ from proxy.core.policy_usage import RECORDED_MISSING_AWAITS
 from proxy.core.privacy import (
     claimed_caller_uri,
     is_anonymous_uri,
-    is_trusted,
+    is_trusted_address,
     proxy_authorization_realm,
 )
 from proxy.core.relay_future import RelayFuture
@@ -88,7 +88,7 @@ class ProxyRequest(ServerRequest):
             return False
         if self.in_dialog or matcher.has_emergency_request_uri(message):
             return True
-        return is_trusted(self.worker, self.source)
+        return is_trusted_address(self.worker, self.source)
 
     @property
     def is_from_us(self) -> bool:
@@ -212,7 +212,7 @@ class ProxyRequest(ServerRequest):
             raise ValueError("headers must be complete lines, each ending in CRLF")
         phrase = reason.encode() if reason else reason_phrase(status)
         if status >= 200 and (self.has_unawaited_authorize or RECORDED_MISSING_AWAITS):
-            raise self.missing_await_error()
+            raise self.make_missing_await_error()
         forwarded = self.forwarded_by is not None and self.aors_tried_in_redirects is not None
         if status >= 300 and forwarded:  # a redirect's failure is not sent to the caller
             self.fallback_response_status = status
@@ -248,7 +248,7 @@ class ProxyRequest(ServerRequest):
             ring_on: If True, a 6xx does not cancel the other branches.
         """
         if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
-            raise self.missing_await_error()
+            raise self.make_missing_await_error()
         if targets is not None:
             _check_targets(self.worker, targets)
         return self.forward(targets, timeout, silence, ring_on)
@@ -287,7 +287,7 @@ def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bo
     return is_same_domain and worker.server_identity.is_local_user_uri(user)
 
 
-def make_request(
+def make_proxy_request(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> ProxyRequest:
     """Create the request object that the policy receives for a SIP message.
@@ -306,7 +306,7 @@ def create_invite_on_behalf_of_user(
     """Create the request object for an INVITE that this server generates on behalf of `user`. The
     call is billed to that user.
     """
-    proxy_request = make_request(worker, invite, source, listener)
+    proxy_request = make_proxy_request(worker, invite, source, listener)
     proxy_request.forwarded_by = user
     return proxy_request
 

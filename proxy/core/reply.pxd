@@ -28,7 +28,7 @@ cdef class ReplyRewriter:
     cdef readonly bytes contact_set_by_policy
     @cython.locals(reply=Reply, changes=HeaderChanges)
     cpdef bytes rewrite_response(
-        self, Message message, Target target, bytes added_lines, tuple edits
+        self, Message message, Target target, bytes added_header_lines, tuple header_edits
     )
     @cython.locals(message=Message, originals=dict, to_value=bytes)
     cpdef _undo_request_header_changes(self, Reply reply)

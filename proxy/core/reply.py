@@ -98,26 +98,27 @@ class ReplyRewriter:
         self,
         message: Message,
         target: Target,
-        added_lines: bytes,
-        edits: tuple[tuple[int, bytes | None], ...],
+        added_header_lines: bytes,
+        header_edits: tuple[tuple[int, bytes | None], ...],
     ) -> bytes:
         """Return the response to forward, or b"" if the policy dropped it.
 
-        `added_lines` are header lines to add. `edits` are (header index, new value) pairs, where
-        None removes the line. An edit is not applied if the policy changed the same header.
+        `added_header_lines` are header lines to add. `header_edits` are (header index, new value)
+        pairs, where None removes the line. An edit is not applied if the policy changed the same
+        header.
         """
         reply = Reply(message, target)
-        reply.changes.line_edits = edits
+        reply.changes.line_edits = header_edits
         if self.on_reply is not None and not self.on_reply(reply):
             reply = Reply(message, target)
-            reply.changes.line_edits = edits
+            reply.changes.line_edits = header_edits
         changes = reply.changes
         self.contact_set_by_policy = contact_uri_set_by_policy(changes, self.server_identity)
         if reply.dropped:
             return b""
         self._undo_request_header_changes(reply)
         return build_forwarded_response(
-            reply.outgoing_message, changes.line_edits, changes.added_lines() + added_lines
+            reply.outgoing_message, changes.line_edits, changes.added_lines() + added_header_lines
         )
 
     def _undo_request_header_changes(self, reply: Reply) -> None:

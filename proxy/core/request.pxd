@@ -90,7 +90,7 @@ cdef class ServerRequest(PolicyRunner):
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature, observer=DialogObserver)
     cpdef run(self, object policy)
-    cpdef bint is_safe_to_await(self, AsyncOperation operation) except *
+    cpdef bint can_await_without_hanging(self, AsyncOperation operation) except *
     cdef bint prepare_for_policy_await(self) except *
     @cython.locals(feature=Feature)
     cdef _report_policy_wait(self, Fork fork)

@@ -164,7 +164,7 @@ class ServerRequest(PolicyRunner):
             policy = handler
         self.start(policy)
 
-    def is_safe_to_await(self, operation: AsyncOperation) -> bool:
+    def can_await_without_hanging(self, operation: AsyncOperation) -> bool:
         """Return True if the policy may await `operation`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
@@ -254,7 +254,7 @@ class ServerRequest(PolicyRunner):
             pending.finish(None)
         return pending
 
-    def retransmission_safe_id(self) -> bytes:
+    def policy_run_id(self) -> bytes:
         """Return an ID for the request that is the same for its retransmissions."""
         message = self.message
         return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)

@@ -5,7 +5,7 @@ from proxy.core.branch cimport (
 from proxy.core.hooks cimport DialogObserver, get_topology_hiding_hooks
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.signing.flow_token cimport (
-    build_edits_to_add_callee_flow_token, contact_with_address,
+    build_edits_to_add_callee_flow_token, rewrite_contact_with_nat_address,
 )
 from proxy.dialog.route_set cimport has_contact_uri, remote_target
 from proxy.registrar.lookup cimport Target
@@ -36,9 +36,9 @@ cdef class ResponseContext(BranchEventHandler):
     @cython.locals(branch=Branch)
     cpdef discard_failure_responses(self)
     @cython.locals(branches=list, branch=Branch)
-    cpdef Branch best_failed_branch(self, int first_index=*)
+    cpdef Branch best_failed_branch(self, int first_branch_index=*)
     @cython.locals(best=Branch)
-    cpdef int best_failure_status(self, int first_index=*) except -1
+    cpdef int best_failure_status(self, int first_branch_index=*) except -1
     cpdef int _upstream_status_for_failure(self, int status) except -1
     cpdef _send_generated_failure(self, int status, double now)
     @cython.locals(forwarding=ForwardingState)

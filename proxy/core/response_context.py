@@ -17,7 +17,10 @@ from proxy.core.branch import (
     responder_nat_address,
 )
 from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
-from proxy.core.signing.flow_token import build_edits_to_add_callee_flow_token, contact_with_address
+from proxy.core.signing.flow_token import (
+    build_edits_to_add_callee_flow_token,
+    rewrite_contact_with_nat_address,
+)
 from proxy.dialog.route_set import has_contact_uri, remote_target
 from proxy.limits.counters import (
     RESPONSES_FORWARDED,
@@ -69,7 +72,10 @@ class ResponseContext(BranchEventHandler):
             )
         elif self.dialog_observer is None and contact:
             branch.response_header_edits = (
-                (message.first_header_index(CONTACT), contact_with_address(contact, nat_address)),
+                (
+                    message.first_header_index(CONTACT),
+                    rewrite_contact_with_nat_address(contact, nat_address),
+                ),
             )
 
     def _forward_response(
@@ -147,15 +153,18 @@ class ResponseContext(BranchEventHandler):
             branch.response = None
             branch.forwarded_response = branch.failure_response = EMPTY_BYTES
 
-    def best_failed_branch(self, first_index: int = 0) -> Branch:
+    def best_failed_branch(self, first_branch_index: int = 0) -> Branch:
         """Return the branch with the best failure response; prefer 487 if the caller cancelled.
 
-        If the policy has called `relay()` again, `first_index` is the index of the first branch of
-        that attempt. Earlier branches are considered only if that attempt started no branch.
+        If the policy has called `relay()` again, `first_branch_index` is the index of the first
+        branch of that attempt. Earlier branches are considered only if that attempt started no
+        branch.
         """
-        first_index = max(first_index, self.first_branch_index_for_best_response)
+        first_branch_index = max(first_branch_index, self.first_branch_index_for_best_response)
         branches = (
-            self.branches[first_index:] if 0 < first_index < len(self.branches) else self.branches
+            self.branches[first_branch_index:]
+            if 0 < first_branch_index < len(self.branches)
+            else self.branches
         )
         if len(branches) == 1:
             return branches[0]
@@ -165,12 +174,12 @@ class ResponseContext(BranchEventHandler):
                     return branch
         return branches[best_response_index([candidate.status for candidate in branches])]
 
-    def best_failure_status(self, first_index: int = 0) -> int:
+    def best_failure_status(self, first_branch_index: int = 0) -> int:
         """Return the status code of the best failure response, which would go upstream.
 
-        Only the branches from index `first_index` on are considered, if there are any.
+        Only the branches from index `first_branch_index` on are considered, if there are any.
         """
-        best = self.best_failed_branch(first_index)
+        best = self.best_failed_branch(first_branch_index)
         if best.response is None or (best.status == 503 and not self.worker.forwards_503):
             return self._upstream_status_for_failure(best.status)
         return best.status

@@ -33,12 +33,12 @@ cdef class PolicyRunner(ForkResultHandler):
     cdef public int operation_count
     cdef bint has_unawaited_authorize
     cdef init_runner(self, WorkerContext worker)
-    cpdef bytes retransmission_safe_id(self)
+    cpdef bytes policy_run_id(self)
     cpdef ensure_worker_owns_request(self)
     cpdef start(self, object policy)
     cpdef resume_policy(self)
     cdef _advance_policy(self)
-    cpdef bint is_safe_to_await(self, AsyncOperation operation) except *
+    cpdef bint can_await_without_hanging(self, AsyncOperation operation) except *
     cdef bint prepare_for_policy_await(self) except *
     cpdef resume(self, AsyncOperation operation)
     cpdef enforce_async_operation_limit(self)
@@ -46,6 +46,6 @@ cdef class PolicyRunner(ForkResultHandler):
     cpdef on_policy_returned(self)
     cdef on_bad_message(self, object error)
     cpdef on_policy_error(self, object error)
-    cdef missing_await_error(self)
+    cdef make_missing_await_error(self)
     cpdef log_policy_error(self, object error)
     cpdef dict extra_log_fields(self)

@@ -62,7 +62,7 @@ class PolicyRunner(ForkResultHandler):
         self.operation_count = 0
         self.has_unawaited_authorize = False  # authorize() was called, and not awaited yet
 
-    def retransmission_safe_id(self) -> bytes:
+    def policy_run_id(self) -> bytes:
         """Return a unique ID for this invocation of the policy function.
 
         Requests that the policy originates derive their own identifiers from it.
@@ -99,7 +99,7 @@ class PolicyRunner(ForkResultHandler):
         self._advance_policy()
         if RECORDED_MISSING_AWAITS or (self.has_unawaited_authorize and self.coroutine is None):
             self.coroutine = None
-            self.on_policy_error(self.missing_await_error())
+            self.on_policy_error(self.make_missing_await_error())
 
     def _advance_policy(self) -> None:
         """Run the policy coroutine to its next await or its end, handling its exceptions."""
@@ -121,7 +121,9 @@ class PolicyRunner(ForkResultHandler):
             if awaited is _POLICY_FINISHED_SENTINEL:
                 self.coroutine = None
                 self.on_policy_returned()
-            elif not isinstance(awaited, AsyncOperation) or not self.is_safe_to_await(awaited):
+            elif not isinstance(awaited, AsyncOperation) or not self.can_await_without_hanging(
+                awaited
+            ):
                 self.coroutine = None
                 self.on_policy_error(
                     TypeError("the policy awaited an object that sipherd cannot complete")
@@ -132,7 +134,7 @@ class PolicyRunner(ForkResultHandler):
             else:
                 self.coroutine = None
 
-    def is_safe_to_await(self, operation: AsyncOperation) -> bool:
+    def can_await_without_hanging(self, operation: AsyncOperation) -> bool:
         """Return True if the policy may await `operation`.
 
         The operation must be certain to complete, and nothing else may be waiting for it.
@@ -199,7 +201,7 @@ class PolicyRunner(ForkResultHandler):
         self.has_unawaited_authorize = False
         RECORDED_MISSING_AWAITS.clear()
 
-    def missing_await_error(self) -> MissingAwaitError:
+    def make_missing_await_error(self) -> MissingAwaitError:
         """Return a `MissingAwaitError` that names the API calls which the policy has not
         awaited.
         """

@@ -1,12 +1,12 @@
 cimport cython
-from proxy.core.proxy_request cimport ProxyRequest, make_request
+from proxy.core.proxy_request cimport ProxyRequest, make_proxy_request
 from proxy.core.hooks cimport DialogObserver, get_topology_hiding_hooks
 from proxy.dialog.nat cimport nat_address_for_contact
 from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.targets cimport target_for_request_uri
 from proxy.core.signing.flow_token cimport (
-    contact_with_address, build_edits_to_add_callee_flow_token,
+    rewrite_contact_with_nat_address, build_edits_to_add_callee_flow_token,
 )
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.route cimport try_remove_own_route_fast

@@ -14,17 +14,17 @@ import cython
 
 from proxy.constants import LOCAL_TO_TAG_LENGTH
 from proxy.core.context import WorkerContext
-from proxy.core.cseq import MAX_CSEQ_OFFSET, increase_cseq, response_with_cseq
+from proxy.core.cseq import MAX_CSEQ_OFFSET, copy_response_with_cseq, increase_cseq
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import pop_own_routes_using_dns_cache
-from proxy.core.privacy import edits_to_remove_asserted_identity, is_trusted
-from proxy.core.proxy_request import ProxyRequest, make_request
+from proxy.core.privacy import edits_to_remove_asserted_identity, is_trusted_address
+from proxy.core.proxy_request import ProxyRequest, make_proxy_request
 from proxy.core.signing.flow_token import (
     build_edits_to_add_callee_flow_token,
-    contact_with_address,
+    rewrite_contact_with_nat_address,
     sign_callee_contact,
 )
 from proxy.core.targets import check_destination_allowed, reachable_targets, target_for_request_uri
@@ -140,7 +140,7 @@ def _restore_cseq_from_via_branch(
     request came.
     """
     for shift in range(min(MAX_CSEQ_OFFSET, response.cseq) + 1):
-        restored = response_with_cseq(response, response.cseq - shift) if shift else response
+        restored = copy_response_with_cseq(response, response.cseq - shift) if shift else response
         if worker.branch_and_route_signer.verify_via_branch(
             response.branch, next_branch, origin, restored
         ):
@@ -166,7 +166,7 @@ def _forward_stateless_response(
         if (
             200 <= message.status < 300
             and observer.peers_may_have_unreplicated_calls()
-            and is_trusted(worker, source)
+            and is_trusted_address(worker, source)
         ):
             message = _with_callee_contact_token(worker, message, source, listener)
     edits = _callee_nat_header_edits(
@@ -239,7 +239,12 @@ def _callee_nat_header_edits(
     if not response.has(RECORD_ROUTE):  # in-dialog: the route set still has the old address
         if worker.features.dialog_observer is not None:
             return ()
-        return ((response.first_header_index(CONTACT), contact_with_address(contact, nat_address)),)
+        return (
+            (
+                response.first_header_index(CONTACT),
+                rewrite_contact_with_nat_address(contact, nat_address),
+            ),
+        )
     route = worker.server_identity.record_route_prefixes[listener]
     return build_edits_to_add_callee_flow_token(
         worker.branch_and_route_signer, route, response, contact, nat_address
@@ -327,7 +332,7 @@ def _route_rewritten_ack(
     request: ProxyRequest, route: Callable[[ProxyRequest], None], ack: Message
 ) -> None:
     """Call `route` for `ack`, the copy of `request` whose SDP the media relay has rewritten."""
-    ack_request = make_request(request.worker, ack, request.source, request.listener)
+    ack_request = make_proxy_request(request.worker, ack, request.source, request.listener)
     ack_request.forwarding.topology_hiding_state = request.forwarding.topology_hiding_state
     if _prepare_stateless_request(ack_request):
         route(ack_request)
@@ -423,7 +428,7 @@ def _send_cancel_to_likely_targets(cancel: ProxyRequest, dialog_observer: Dialog
     """
     if cancel.in_dialog or not cancel.is_for_us or not cancel.passes_loop_checks():
         return
-    if is_trusted(cancel.worker, cancel.source) or _is_from_registered_host(cancel):
+    if is_trusted_address(cancel.worker, cancel.source) or _is_from_registered_host(cancel):
         for target, challenges in dialog_observer.guess_cancel_targets_after_node_failure(
             cancel.forwarding
         ):

@@ -10,7 +10,7 @@ from proxy.dialog.record cimport (
 from proxy.dialog.validation cimport contact_of_request_recipient, is_same_user_host_and_port
 from proxy.registrar.lookup cimport Target, is_sips, has_tls_transport, lookup, target_for
 from proxy.core.next_hop.flows cimport (
-    switch_to_current_flow,
+    switch_target_to_reconnected_flow,
     is_reachable,
     filter_reachable_targets,
     party_address_after_reconnect,

@@ -17,7 +17,7 @@ from proxy.core.next_hop.flows import (
     filter_reachable_targets,
     is_reachable,
     party_address_after_reconnect,
-    switch_to_current_flow,
+    switch_target_to_reconnected_flow,
 )
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.layout import (
@@ -99,7 +99,9 @@ def target_for_request_uri(forwarding_state: ForwardingState) -> Target:
 def retarget_if_flow_closed(forwarding_state: ForwardingState, target: Target) -> None:
     """If the target's connection has closed, switch to the phone's current connection."""
     if not is_reachable(forwarding_state.worker, target):
-        switch_to_current_flow(forwarding_state.worker, _recipient_aor(forwarding_state), target)
+        switch_target_to_reconnected_flow(
+            forwarding_state.worker, _recipient_aor(forwarding_state), target
+        )
 
 
 def _recipient_aor(forwarding_state: ForwardingState) -> bytes:

@@ -240,7 +240,7 @@ class TransferState(SerializableDialogData):
         """True if neither the transferor nor the transferee has hung up."""
         return not self.has_transferor_left and not self.is_call_ending
 
-    def is_caller_replaced(self, consultation_call_key: bytes) -> bool:
+    def has_replaced_consultation_caller(self, consultation_call_key: bytes) -> bool:
         """Return True if this attended transfer has succeeded and the transferor was the caller in
         the consultation call.
 

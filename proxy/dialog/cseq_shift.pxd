@@ -9,9 +9,9 @@ cdef int LEG_OWN_CSEQ_TO_CALLEE_OFFSET
 cdef int LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET
 
 @cython.locals(generated="unsigned int", shift_base="unsigned int")
-cpdef unsigned int forwarded_cseq(
+cpdef unsigned int translate_cseq_for_forwarding(
     bytes encoded_dialog, Py_ssize_t leg_offset, bint to_caller,
     unsigned int received_cseq) except? 0
 @cython.locals(generated="unsigned int", shift_base="unsigned int")
-cpdef unsigned int original_cseq(
+cpdef unsigned int cseq_before_forwarding(
     bytes encoded_dialog, Py_ssize_t leg_offset, bint to_caller, unsigned int sent_cseq) except? 0

@@ -31,7 +31,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u32
 
 
-def forwarded_cseq(
+def translate_cseq_for_forwarding(
     encoded_dialog: bytes, leg_offset: int, to_caller: bool, received_cseq: int
 ) -> int:
     """Return the CSeq with which to forward an in-dialog request that arrived with `received_cseq`.
@@ -66,7 +66,9 @@ def forwarded_cseq(
     )
 
 
-def original_cseq(encoded_dialog: bytes, leg_offset: int, to_caller: bool, sent_cseq: int) -> int:
+def cseq_before_forwarding(
+    encoded_dialog: bytes, leg_offset: int, to_caller: bool, sent_cseq: int
+) -> int:
     """Return the CSeq that a request had when it arrived, given the CSeq `sent_cseq` with which it
     was forwarded. The two differ if this server has inserted requests of its own into the dialog.
     """

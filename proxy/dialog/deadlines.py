@@ -124,8 +124,8 @@ def confirm_dialog_without_ack(record: DialogRecord) -> None:
             leg.state = DialogState.CONFIRMED
 
 
-def pings_due(
-    record: DialogRecord, now: int, intervals: DialogTimerSettings
+def list_due_keepalive_requests(
+    record: DialogRecord, now: int, timer_settings: DialogTimerSettings
 ) -> list[DialogKeepalivePing]:
     """Return the keepalive requests that must now be sent to the parties of a confirmed call.
 
@@ -141,10 +141,15 @@ def pings_due(
         if timer.refresh_method and timer.refresh_or_bye_due_at <= now
     }
     for bit, to_caller, method, interval in (
-        (layout.FLAG_OPTIONS_PING_CALLER, True, "OPTIONS", intervals.options_ping_interval_s),
-        (layout.FLAG_OPTIONS_PING_CALLEE, False, "OPTIONS", intervals.options_ping_interval_s),
-        (layout.FLAG_REINVITE_PING_CALLER, True, "INVITE", intervals.reinvite_ping_interval_s),
-        (layout.FLAG_REINVITE_PING_CALLEE, False, "INVITE", intervals.reinvite_ping_interval_s),
+        (layout.FLAG_OPTIONS_PING_CALLER, True, "OPTIONS", timer_settings.options_ping_interval_s),
+        (layout.FLAG_OPTIONS_PING_CALLEE, False, "OPTIONS", timer_settings.options_ping_interval_s),
+        (layout.FLAG_REINVITE_PING_CALLER, True, "INVITE", timer_settings.reinvite_ping_interval_s),
+        (
+            layout.FLAG_REINVITE_PING_CALLEE,
+            False,
+            "INVITE",
+            timer_settings.reinvite_ping_interval_s,
+        ),
     ):
         rounds = (now - answered_at) // interval
         is_due = rounds > 0 and answered_at + rounds * interval >= record.next_check_at
@@ -184,7 +189,9 @@ def is_parked_call_unacked(record: DialogRecord, parking_state: ParkingState) ->
     return is_new and is_party_still_in_call(record, True)
 
 
-def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettings) -> int:
+def next_dialog_timer_deadline(
+    record: DialogRecord, now: int, timer_settings: DialogTimerSettings
+) -> int:
     """Return the Unix time at which the next timer of an answered or ended dialog expires.
 
     The periodic sweep then looks at the dialog, for example to ping, end or remove it.
@@ -192,7 +199,7 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettin
     if record.state == DialogState.DELETED:
         if record.flags & layout.CLEANUP_PENDING_FLAGS:
             return now + BYE_RECHECK_INTERVAL_S
-        return record.ended_ms // 1000 + intervals.ended_dialog_retention_s
+        return record.ended_ms // 1000 + timer_settings.ended_dialog_retention_s
     if record.flags & layout.FLAG_END_REQUESTED:
         return now
     deadlines = [record.timeout_at] if record.timeout_at else []
@@ -203,12 +210,12 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettin
     deadlines += [timer.refresh_or_bye_due_at for timer in active_session_timers(record).values()]
     answered_at = record.answered_ms // 1000
     if _must_end_after_cancel_2xx_race(record):
-        deadlines.append(answered_at + intervals.cancel_2xx_race_timeout_s)
+        deadlines.append(answered_at + timer_settings.cancel_2xx_race_timeout_s)
     if _ack_deadline(record):
         deadlines.append(_ack_deadline(record))
     for bits, interval in (
-        (OPTIONS_PING_FLAGS, intervals.options_ping_interval_s),
-        (REINVITE_PING_FLAGS, intervals.reinvite_ping_interval_s),
+        (OPTIONS_PING_FLAGS, timer_settings.options_ping_interval_s),
+        (REINVITE_PING_FLAGS, timer_settings.reinvite_ping_interval_s),
     ):
         if record.flags & bits:
             deadlines.append(answered_at + ((now - answered_at) // interval + 1) * interval)

@@ -3,7 +3,7 @@ cimport cython
 from proxy.dialog.fields cimport (
     copy_with_optional_field, is_in_dialog_profile, list_profile_keys,
     mutable_copy_with_optional_field,
-    mutable_copy_with_profile, read_optional_field_value,
+    copy_dialog_with_profile_added, read_optional_field_value,
 )
 from proxy.dialog.record cimport (
     read_dialog_id, format_dialog_id, find_leg_offset, read_leg_field, read_dialog_string,

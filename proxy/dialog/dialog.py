@@ -19,11 +19,11 @@ from proxy.dialog.clock_steps import (
 )
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.fields import (
+    copy_dialog_with_profile_added,
     copy_with_optional_field,
     is_in_dialog_profile,
     list_profile_keys,
     mutable_copy_with_optional_field,
-    mutable_copy_with_profile,
     read_optional_field_value,
 )
 from proxy.dialog.layout import (
@@ -530,7 +530,7 @@ class Dialog:
                 or payload[PROFILE_COUNT_OFFSET] >= MAX_PROFILES_PER_DIALOG
             ):
                 break
-            is_final = self._commit(mutable_copy_with_profile(payload, name, value))
+            is_final = self._commit(copy_dialog_with_profile_added(payload, name, value))
             is_member = is_in_dialog_profile(self.encoded_record, name, value)
             if is_final and is_member:
                 return True

@@ -19,12 +19,12 @@ cdef Py_ssize_t _MAX_EVENT_TEXT_BYTES, _MAX_CLOCK_STEP_MS
 cpdef bytes encode_call_event(bytes key, bytes encoded_dialog, unsigned int node)
 @cython.locals(step=bytes, wall_ms=Py_ssize_t, step_ms=Py_ssize_t)
 cpdef Py_ssize_t read_time_without_clock_jumps_ms(
-    bytes encoded_dialog, int offset, bytes clock_jump_field
+    bytes encoded_dialog, int timestamp_offset, bytes clock_jump_field
 ) except? -1
 @cython.locals(account=bytes)
 cpdef bytes read_caller_account(bytes encoded_dialog)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t)
-cpdef bytes user_at_host(bytes uri)
+cpdef bytes extract_user_at_host(bytes uri)
 cdef Py_ssize_t _index_of(
     const unsigned char *data, Py_ssize_t offset, Py_ssize_t end, int byte
 ) noexcept

@@ -53,8 +53,8 @@ def encode_call_event(key: bytes, encoded_dialog: bytes, node: int) -> bytes:
     texts = (
         account
         if is_anonymous
-        else user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX)),
-        user_at_host(read_dialog_string(encoded_dialog, TO_URI_INDEX)),
+        else extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX)),
+        extract_user_at_host(read_dialog_string(encoded_dialog, TO_URI_INDEX)),
         read_dialog_string(encoded_dialog, SOURCE_ADDRESS_INDEX),
         key_bytes[: _index_of(key_bytes, 0, len(key), 0)],
         EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, b"refuser"),
@@ -94,16 +94,16 @@ def build_call_history_entry(record: DialogRecord) -> HistoryEvent:
 
 
 def read_time_without_clock_jumps_ms(
-    encoded_dialog: bytes, offset: int, clock_jump_field: bytes
+    encoded_dialog: bytes, timestamp_offset: int, clock_jump_field: bytes
 ) -> int:
-    """Read the wall clock time in ms at `offset` of a dialog record, and subtract how far the
-    system clock had been adjusted by then. The difference of two such times is a true duration.
+    """Read the wall clock time in ms at `timestamp_offset` of a dialog record, and subtract how far
+    the system clock had been adjusted by then. The difference of two such times is a true duration.
 
     `clock_jump_field` is the optional field that stores the adjustment (clock_steps.py).
     """
     step, wall_ms = (
         read_optional_field_value(encoded_dialog, clock_jump_field),
-        get_u64(encoded_dialog, offset),
+        get_u64(encoded_dialog, timestamp_offset),
     )
     if len(step) < 8:
         return wall_ms
@@ -116,17 +116,17 @@ def read_caller_account(encoded_dialog: bytes) -> bytes:
     account = read_optional_field_value(encoded_dialog, b"account")
     if account or not get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CALLER_AUTHENTICATED:
         return account
-    return user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX))
+    return extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX))
 
 
 def caller_account(record: DialogRecord) -> bytes:
     """Return the caller's authenticated user@domain from a decoded record, or empty bytes."""
     if record.caller_account or not record.flags & FLAG_CALLER_AUTHENTICATED:
         return record.caller_account
-    return user_at_host(record.from_uri)
+    return extract_user_at_host(record.from_uri)
 
 
-def user_at_host(uri: bytes) -> bytes:
+def extract_user_at_host(uri: bytes) -> bytes:
     """Return the user@host part of a URI."""
     p = uri
     offset = _find_start_of_user_at_host(p, len(uri))

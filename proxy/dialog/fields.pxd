@@ -22,7 +22,9 @@ cpdef bytearray mutable_copy_with_optional_field(
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, next_offset=Py_ssize_t)
 cpdef bint is_in_dialog_profile(bytes encoded_dialog, bytes name, bytes value) except -1
 @cython.locals(end=Py_ssize_t, draft=bytearray)
-cpdef bytearray mutable_copy_with_profile(bytes encoded_dialog, bytes name, bytes value)
+cpdef bytearray copy_dialog_with_profile_added(
+    bytes encoded_dialog, bytes profile_name, bytes profile_value
+)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, next_offset=Py_ssize_t,
                value_at=Py_ssize_t, key=bytearray, keys=list)
 cpdef list list_profile_keys(bytes encoded_dialog)

@@ -97,13 +97,15 @@ def is_in_dialog_profile(encoded_dialog: bytes, name: bytes, value: bytes) -> bo
     return False
 
 
-def mutable_copy_with_profile(encoded_dialog: bytes, name: bytes, value: bytes) -> bytearray:
-    """Return a writable copy of an encoded dialog record that also lists the dialog profile `name`
-    with the value `value`.
+def copy_dialog_with_profile_added(
+    encoded_dialog: bytes, profile_name: bytes, profile_value: bytes
+) -> bytearray:
+    """Return a writable copy of an encoded dialog record that also lists the dialog profile
+    `profile_name` with the value `profile_value`.
     """
     end = _dialog_string_offset(encoded_dialog, PROFILES_INDEX + 1)
     draft = _splice_name_value_pair(
-        encoded_dialog, len(encoded_dialog), PROFILES_INDEX, end, end, name, value
+        encoded_dialog, len(encoded_dialog), PROFILES_INDEX, end, end, profile_name, profile_value
     )
     draft[PROFILE_COUNT_OFFSET] += 1
     return draft

@@ -66,41 +66,43 @@ def in_dialog_destination_of(party: Leg) -> InDialogDestination:
 
 def build_in_dialog_request(
     record: DialogRecord,
-    callee: Leg,
+    callee_leg: Leg,
     to_caller: bool,
     method: str,
     cseq: int,
-    routing: InDialogDestination,
-    via: bytes,
-    content: HeadersAndBody = _EMPTY_REQUEST_CONTENT,
+    destination: InDialogDestination,
+    via_line: bytes,
+    headers_and_body: HeadersAndBody = _EMPTY_REQUEST_CONTENT,
 ) -> bytes:
-    """Build an in-dialog request to the caller if `to_caller` is True, or else to `callee`.
+    """Build an in-dialog request to the caller if `to_caller` is True, or else to `callee_leg`.
 
-    `via` is this server's complete Via line. The From and To URIs are the ones that the recipient
-    has seen before, which differ between the parties if the policy rewrote them.
+    `via_line` is this server's complete Via line. The From and To URIs are the ones that the
+    recipient has seen before, which differ between the parties if the policy rewrote them.
     """
     method_name = method.encode()
     call_id = record.call_id if to_caller else record.callee_call_id or record.call_id
     if to_caller:
-        sender = _name_addr_line(record.to_uri, callee.tag)
+        sender = _name_addr_line(record.to_uri, callee_leg.tag)
         receiver = _name_addr_line(record.from_uri, record.caller.tag)
     else:
         sender = _name_addr_line(record.mangled_from_uri or record.from_uri, record.caller.tag)
-        receiver = _name_addr_line(record.mangled_to_uri or record.to_uri, callee.tag)
+        receiver = _name_addr_line(record.mangled_to_uri or record.to_uri, callee_leg.tag)
     lines = [
-        b"%b %b SIP/2.0\r\n" % (method_name, routing.request_uri),
-        via,
+        b"%b %b SIP/2.0\r\n" % (method_name, destination.request_uri),
+        via_line,
         b"Max-Forwards: %d\r\n" % MAX_FORWARDS,
-        b"Route: " + b", ".join(routing.routes) + b"\r\n" if routing.routes else b"",
+        b"Route: " + b", ".join(destination.routes) + b"\r\n" if destination.routes else b"",
         b"From: " + sender,
         b"To: " + receiver,
         b"Call-ID: " + call_id + b"\r\n",
         b"CSeq: %d %b\r\n" % (cseq, method_name),
-        _contact_line(record, callee, to_caller, method),
-        content.headers,
-        b"Content-Type: " + content.content_type + b"\r\n" if content.body else b"",
-        b"Content-Length: %d\r\n\r\n" % len(content.body),
-        content.body,
+        _contact_line(record, callee_leg, to_caller, method),
+        headers_and_body.headers,
+        b"Content-Type: " + headers_and_body.content_type + b"\r\n"
+        if headers_and_body.body
+        else b"",
+        b"Content-Length: %d\r\n\r\n" % len(headers_and_body.body),
+        headers_and_body.body,
     ]
     return b"".join(lines)
 

@@ -46,20 +46,20 @@ _SEPARATOR_PATTERN: Final = re.compile(rb"[\\#|]")
 _INTEGER_PATTERN: Final = re.compile(rb"-?[0-9]{1,10}")
 
 
-def encode_opensips_list(
-    pairs: Iterable[tuple[bytes, bytes]], integer_names: Iterable[bytes] = ()
+def encode_opensips_name_value_pairs(
+    pairs: Iterable[tuple[bytes, bytes]], names_of_integer_values: Iterable[bytes] = ()
 ) -> bytes:
     """Serialize name/value pairs in OpenSIPS' format, `name#type#value|`.
 
-    `integer_names` names the values to write with the integer type. A backslash escapes separators
-    in names and values. Version 0.1.0 wrote `name#value|` without the type; the escaping keeps the
-    two formats distinguishable.
+    `names_of_integer_values` names the values to write with the integer type. A backslash escapes
+    separators in names and values. Version 0.1.0 wrote `name#value|` without the type; the escaping
+    keeps the two formats distinguishable.
     """
     pieces = []
     for name, value in pairs:
         kind = (
             _VARIABLE_TYPE_INTEGER
-            if name in integer_names and _INTEGER_PATTERN.fullmatch(value)
+            if name in names_of_integer_values and _INTEGER_PATTERN.fullmatch(value)
             else _VARIABLE_TYPE_STRING
         )
         pieces.append(b"%b#%b#%b|" % (_escape_separators(name), kind, _escape_separators(value)))
@@ -120,18 +120,23 @@ def extract_opensips_data(
         pairs.append(
             (
                 OPENSIPS_DATA_KEY_FOR_INTEGER_NAMES,
-                encode_opensips_list((name, b"") for name in numbers),
+                encode_opensips_name_value_pairs((name, b"") for name in numbers),
             )
         )
     shared = dict(name.split(b"/", 1) for name, _ in parse_opensips_list(profiles) if b"/" in name)
     if shared:
-        pairs.append((OPENSIPS_DATA_KEY_FOR_PROFILES, encode_opensips_list(sorted(shared.items()))))
+        pairs.append(
+            (
+                OPENSIPS_DATA_KEY_FOR_PROFILES,
+                encode_opensips_name_value_pairs(sorted(shared.items())),
+            )
+        )
     pairs += [
         (name, value)
         for name, _, value in variables
         if name in _TOPOLOGY_HIDING_CONTACT_VARIABLES and value
     ]
-    return encode_opensips_list(pairs)
+    return encode_opensips_name_value_pairs(pairs)
 
 
 def integer_variable_names(opensips_data: bytes) -> frozenset[bytes]:
@@ -153,13 +158,13 @@ def contact_variables_for_topology_hiding(opensips_data: bytes) -> list[tuple[by
     return [(name, preserved.get(name, b"")) for name in _TOPOLOGY_HIDING_CONTACT_VARIABLES]
 
 
-def restore_opensips_data(
-    row: dict[str, Any], opensips_data: bytes, profiles: Sequence[tuple[bytes, bytes]]
+def restore_opensips_only_fields_in_row(
+    row: dict[str, Any], saved_opensips_fields: bytes, profiles: Sequence[tuple[bytes, bytes]]
 ) -> None:
-    """Put back into a `dialog` table row the data that only OpenSIPS uses. `opensips_data` is what
-    `extract_opensips_data` saved when the row was loaded.
+    """Put back into a `dialog` table row the data that only OpenSIPS uses. `saved_opensips_fields`
+    is what `extract_opensips_data` saved when the row was loaded.
     """
-    preserved = dict(parse_opensips_list(opensips_data))
+    preserved = dict(parse_opensips_list(saved_opensips_fields))
     for name in OPENSIPS_ONLY_COLUMNS:
         value = preserved.get(name.encode())
         if value is not None:
@@ -171,7 +176,7 @@ def restore_opensips_data(
             (b"%b/%b" % (name, shared[name]) if name in shared else name, value)
             for name, value in profiles
         ]
-        row["profiles"] = encode_opensips_list(pairs).decode("utf-8", "replace")
+        row["profiles"] = encode_opensips_name_value_pairs(pairs).decode("utf-8", "replace")
 
 
 def _to_u32(value: Any) -> int:

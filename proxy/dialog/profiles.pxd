@@ -19,4 +19,4 @@ cdef class DialogProfiles:
     @cython.locals(table=DialogProfileTable, profile_key=bytes, is_added=bint)
     cpdef bint add_dialog(self, bytes key, bytes dialog_id, uint32_t dialog_hash, uint32_t limit,
                      uint64_t now) except -1
-    cpdef bint remove_dialog(self, bytes key, bytes dialog_id, uint64_t now) except -1
+    cpdef bint remove_dialog(self, bytes profile_key, bytes dialog_id, uint64_t now) except -1

@@ -96,13 +96,15 @@ class DialogProfiles:
                 table.remove_dialog_from_profile(profile_key, dialog_id, now)
         return is_added
 
-    def remove_dialog(self, key: bytes, dialog_id: bytes, now: int) -> bool:
-        """Remove a dialog from the profile and value given by `key`; return False if it was not in
-        it.
+    def remove_dialog(self, profile_key: bytes, dialog_id: bytes, now: int) -> bool:
+        """Remove a dialog from the profile and value given by `profile_key`; return False if it was
+        not in it.
         """
-        if self.uses_gateway_quotas and key.startswith(_GATEWAY_CALLS_KEY_PREFIX):
-            self.table.remove_dialog_from_profile(_GATEWAY_QUOTA_KEY_PREFIX + key, dialog_id, now)
-        return self.table.remove_dialog_from_profile(key, dialog_id, now)
+        if self.uses_gateway_quotas and profile_key.startswith(_GATEWAY_CALLS_KEY_PREFIX):
+            self.table.remove_dialog_from_profile(
+                _GATEWAY_QUOTA_KEY_PREFIX + profile_key, dialog_id, now
+            )
+        return self.table.remove_dialog_from_profile(profile_key, dialog_id, now)
 
     def count_dialogs(self, name: bytes, value: bytes | None, now: int) -> int:
         """Return the number of dialogs in a profile; without `value`, the total of all values."""

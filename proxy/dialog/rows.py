@@ -27,18 +27,18 @@ from proxy.dialog.opensips_fields import (
     OPENSIPS_SDP_VARIABLE_NAMES,
     VARIABLE_NAME_FOR_OPENSIPS_DATA,
     contact_variables_for_topology_hiding,
-    encode_opensips_list,
+    encode_opensips_name_value_pairs,
     extract_opensips_data,
     integer_variable_names,
     parse_opensips_dialog_variables,
     parse_opensips_list,
-    restore_opensips_data,
+    restore_opensips_only_fields_in_row,
 )
 from proxy.dialog.record_checks import NAME_VALUE_LENGTH_PREFIX_BYTES, is_valid_dialog_entry
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
-from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
+from proxy.sip.socket_names import convert_from_opensips_socket_name, to_opensips_socket
 
 DialogRow = dict[str, Any]
 
@@ -99,7 +99,7 @@ def _main_callee_leg(record: DialogRecord) -> Leg:
     return next(confirmed, record.callees[0] if record.callees else Leg())
 
 
-def dialog_row(record: DialogRecord) -> DialogRow:
+def dialog_record_to_sql_row(record: DialogRecord) -> DialogRow:
     """Convert the record of an answered dialog to a row of the `dialog` table. Raise
     `CorruptRecord` if it is too large for the row.
     """
@@ -129,7 +129,10 @@ def dialog_row(record: DialogRecord) -> DialogRow:
         "start_time": (record.answered_ms or record.created_ms) // 1_000 & _U32_MAX,
         "timeout": record.timeout_at,
         "vars": _encode_vars_column(record),
-        "profiles": _truncate_to_column("profiles", encode_opensips_list(record.profiles)) or None,
+        "profiles": _truncate_to_column(
+            "profiles", encode_opensips_name_value_pairs(record.profiles)
+        )
+        or None,
         "script_flags": None,
         "module_flags": 0,
         "flags": OPENSIPS_REQUIRED_FLAGS
@@ -139,7 +142,7 @@ def dialog_row(record: DialogRecord) -> DialogRow:
         "rt_on_hangup": None,
     }
     if VARIABLE_NAME_FOR_OPENSIPS_DATA in record.variables:
-        restore_opensips_data(
+        restore_opensips_only_fields_in_row(
             row, record.variables[VARIABLE_NAME_FOR_OPENSIPS_DATA], record.profiles
         )
     return row
@@ -198,7 +201,9 @@ def dialog_record_from_row(
     is_own_row = record is not None
     if record is None:
         record = _record_from_opensips_row(row, texts) if local_record is None else local_record
-    expected_row: Mapping[str, Any] = dialog_row(record) if is_own_row or local_record else {}
+    expected_row: Mapping[str, Any] = (
+        dialog_record_to_sql_row(record) if is_own_row or local_record else {}
+    )
     old_payload = encode_dialog_record(record) if is_own_row else b""
     is_emptied = record is local_record and not row_variables
     leg = _main_callee_leg(record)
@@ -258,11 +263,14 @@ def _record_from_opensips_row(
         to_uri=_bytes_from_column(row["to_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
         mangled_from_uri=_bytes_from_column(row["mangled_from_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
         mangled_to_uri=_bytes_from_column(row["mangled_to_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
-        caller=Leg(tag=tag, socket=from_opensips_socket(_bytes_from_column(row["caller_sock"]))),
+        caller=Leg(
+            tag=tag,
+            socket=convert_from_opensips_socket_name(_bytes_from_column(row["caller_sock"])),
+        ),
     )
     leg = Leg(
         tag=to_tag,
-        socket=from_opensips_socket(_bytes_from_column(row["callee_sock"])),
+        socket=convert_from_opensips_socket_name(_bytes_from_column(row["callee_sock"])),
         answered_at_ms=started_ms,
     )
     if _int_from_column(row["flags"]) & _OPENSIPS_REINVITE_PING:
@@ -377,7 +385,7 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
             strict=True,
         )
         pairs += [(name, sdp) for name, sdp in sdps if sdp]
-    variables = encode_opensips_list(
+    variables = encode_opensips_name_value_pairs(
         contact_variables_for_topology_hiding(opensips_data) + pairs,
         integer_variable_names(opensips_data) if opensips_data else (),
     )

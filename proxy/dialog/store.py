@@ -175,7 +175,7 @@ class DialogStore:
             and get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S
         ):
             owner = get_u16(p, DIALOG_ID_NODE_OFFSET)
-        if self.cluster.is_this_node_responsible(tag, owner):
+        if self.cluster.is_this_node_responsible_for_record(tag, owner):
             return True
         return is_dialog_abandoned(encoded_dialog, self.wall) and not self.cluster.has_sharing_tag(
             tag

@@ -6,7 +6,9 @@ from proxy.dialog.record cimport (
     copy_with_added_leg, replace_leg_field,
     replace_dialog_field,
 )
-from proxy.dialog.route_set cimport has_contact_uri, extract_route_set_to_callee, remote_target
+from proxy.dialog.route_set cimport (
+    has_contact_uri, extract_route_set_to_callee, remote_target,
+)
 from proxy.dialog.store cimport DialogStore
 from proxy.shm.packed cimport (
     mutable_copy, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,

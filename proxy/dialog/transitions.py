@@ -16,7 +16,7 @@ from proxy.dialog.deadlines import (
     BYE_RECHECK_INTERVAL_S,
     FLAGS_NEEDING_CHECK_BEFORE_EXPIRY,
     OPTIONS_PING_FLAGS,
-    next_check_time,
+    next_dialog_timer_deadline,
 )
 from proxy.dialog.decoded import decode_dialog_record
 from proxy.dialog.layout import (
@@ -74,7 +74,11 @@ from proxy.dialog.record import (
     replace_dialog_field,
     replace_leg_field,
 )
-from proxy.dialog.route_set import extract_route_set_to_callee, has_contact_uri, remote_target
+from proxy.dialog.route_set import (
+    extract_route_set_to_callee,
+    has_contact_uri,
+    remote_target,
+)
 from proxy.dialog.states import (
     DIALOG_EVENT_COUNT,
     DialogEvent,
@@ -330,7 +334,7 @@ def schedule_next_dialog_timer(mutable_record: bytearray, store: DialogStore) ->
         return
     intervals = store.rules.timer_settings
     if flags & ~OPTIONS_PING_FLAGS:
-        due_at = next_check_time(
+        due_at = next_dialog_timer_deadline(
             decode_dialog_record(b"", bytes(mutable_record)), store.wall, intervals
         )
     else:

@@ -33,7 +33,7 @@ class RouteTable:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        geometry = layout.read_header(
+        geometry = layout.read_shared_file_header(
             arena, _SHM_FILE_KIND, FILE_LAYOUT_DESCRIPTION
         ).sizes_and_offsets
         _, self._bucket_count, self._buckets_offset, self._records_offset = geometry[:4]

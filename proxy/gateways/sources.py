@@ -36,10 +36,10 @@ class _GatewayNetworkIndex:
 
     def __contains__(self, host: object) -> bool:
         return isinstance(host, bytes) and (
-            host in self._gateway_hosts or bool(self.gateways_at(host))
+            host in self._gateway_hosts or bool(self.find_gateways_matching_host(host))
         )
 
-    def gateways_at(self, host: bytes) -> tuple[Gateway, ...]:
+    def find_gateways_matching_host(self, host: bytes) -> tuple[Gateway, ...]:
         """Return the gateways whose networks contain a host, the smallest network first."""
         if not self.network_gateway_pairs:
             return ()
@@ -59,7 +59,7 @@ class _GatewayNetworkIndex:
 
     def find_gateway(self, host: bytes, socket: bytes) -> Gateway | None:
         """Return the gateway whose networks contain a host; one with this listener is preferred."""
-        matches = self.gateways_at(host)
+        matches = self.find_gateways_matching_host(host)
         on_socket = [match for match in matches if match.socket == socket != b""]
         return (on_socket or matches)[0] if matches else None
 
@@ -111,7 +111,7 @@ class GatewaysBySourceAddress:
         """Return the gateways at an IP address."""
         return {
             *self._gateways_by_host.get(host, {}).get(_WILDCARD_LISTENER_AND_PORT, ()),
-            *self._networks.gateways_at(host),
+            *self._networks.find_gateways_matching_host(host),
         }
 
     def has_host_and_port(self, gateway: Gateway, host: bytes, port: int) -> bool:

@@ -39,7 +39,7 @@ cdef class LoadShedder:
     cpdef update_max_queueing_age(
         self, double oldest_age_s, double queue_delay_s, long long now_ns
     )
-    cpdef check_queueing_delay(self, long long received_ns)
+    cpdef flag_message_if_queued_too_long(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
     cpdef _update_shed_fraction(self, double now)
     @cython.locals(reject_budget=double, drop_fraction=double)
@@ -49,4 +49,4 @@ cdef class LoadShedder:
     @cython.locals(high_bits=int, threshold=int)
     cpdef int decide_admission(self, int request_kind, unsigned int request_hash) except -1
     cpdef int hash_threshold_for_shedding(self, int request_kind) except -1
-    cpdef count_kernel_drops(self, long long count)
+    cpdef add_kernel_drops_to_shed_count(self, long long drop_count)

@@ -193,7 +193,7 @@ class LoadShedder:
                 _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s * 1e9
             )
 
-    def check_queueing_delay(self, received_ns: int) -> None:
+    def flag_message_if_queued_too_long(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.
 
         This sets `is_message_too_old_to_serve`, and also `is_message_too_old_for_503` if the
@@ -298,8 +298,8 @@ class LoadShedder:
         """
         return self.shed_thresholds_by_kind[request_kind]
 
-    def count_kernel_drops(self, count: int) -> None:
+    def add_kernel_drops_to_shed_count(self, drop_count: int) -> None:
         """Add the requests that the kernel's socket filter dropped to the count of shed
         requests.
         """
-        self.shed_request_count += count
+        self.shed_request_count += drop_count

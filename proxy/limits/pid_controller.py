@@ -28,19 +28,19 @@ class PidControllerState(NamedTuple):
     last_error: float = 0.0
 
 
-def run_pid_step(
-    gains: PidGains, target_load: float, load: float, state: PidControllerState
+def run_pid_controller_step(
+    gains: PidGains, target_load: float, current_load: float, state: PidControllerState
 ) -> tuple[int, PidControllerState]:
     """Run one step of the PID controller that drops requests to hold a target CPU load.
 
-    Return the new drop rate and controller state. `target_load` and `load` are CPU fractions from 0
-    to 1. The error is `target_load - load`, so it is negative under overload.
+    Return the new drop rate and controller state. `target_load` and `current_load` are CPU
+    fractions from 0 to 1. The error is `target_load - load`, so it is negative under overload.
 
     The integral of the error is clamped to prevent windup. It never exceeds zero, so that a long
     idle period does not delay the reaction to an overload. It never falls below the value at which
     all requests are dropped, so that the controller recovers as soon as the overload ends.
     """
-    error = target_load - load
+    error = target_load - current_load
     total = (
         min(0.0, state.error_integral + error)
         if state.error_integral < 0 or error < 0

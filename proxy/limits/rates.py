@@ -21,7 +21,7 @@ def sliding_window_count(previous_count: int, current_count: int, elapsed: int, 
     return current_count + (previous_count * (period - elapsed) - 1) // period
 
 
-def is_sampled(sequence_number: int, numerator: int, denominator: int) -> bool:
+def is_in_sampled_fraction(sequence_number: int, numerator: int, denominator: int) -> bool:
     """Return True for the fraction `numerator`/`denominator` of all sequence numbers.
 
     This samples events without randomness. The sequence number is multiplied by the golden ratio,

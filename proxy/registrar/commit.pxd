@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.registrar.binding cimport encode_bindings
 from proxy.registrar.record cimport (
-    binding_count, next_cleanup_time, count_bindings_without_tombstones,
+    binding_count, next_binding_cleanup_time, count_bindings_without_tombstones,
 )
 from proxy.shm.table cimport SharedHashTable
 

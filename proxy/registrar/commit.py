@@ -6,7 +6,7 @@ from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.record import (
     binding_count,
     count_bindings_without_tombstones,
-    next_cleanup_time,
+    next_binding_cleanup_time,
 )
 from proxy.shm.table import SharedHashTable
 
@@ -27,7 +27,7 @@ def commit_location_record(
         aor,
         cas_token,
         record,
-        next_cleanup_time(record, count),
+        next_binding_cleanup_time(record, count),
         count_bindings_without_tombstones(record, count),
     )
 

@@ -27,15 +27,17 @@ def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     return row_id | crc32(call_id, crc32(contact)) & _CONTACT_HASH_MASK
 
 
-def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int]:
+def compute_opensips_contact_ids(
+    aor: bytes, uri_and_call_id_pairs: Iterable[tuple[bytes, bytes]]
+) -> list[int]:
     """Return a distinct value of OpenSIPS' `contact_id` column for each of a user's contacts.
 
-    `contacts` holds pairs of contact URI and Call-ID, where the Call-ID may be empty. `aor` is the
-    AoR in the form that OpenSIPS uses. If OpenSIPS' `use_domain` setting is off, that is only the
-    user name.
+    `uri_and_call_id_pairs` holds pairs of contact URI and Call-ID, where the Call-ID may be empty.
+    `aor` is the AoR in the form that OpenSIPS uses. If OpenSIPS' `use_domain` setting is off, that
+    is only the user name.
     """
     ids: list[int] = []
-    for contact, call_id in contacts:
+    for contact, call_id in uri_and_call_id_pairs:
         row_id = contact_id(aor, contact, call_id)
         while row_id in ids:
             row_id = row_id & ~_CONTACT_HASH_MASK | row_id + 1 & _CONTACT_HASH_MASK

@@ -76,18 +76,18 @@ class LocationEditor:
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
 
-    def set_unresponsive(
+    def set_contact_unresponsive(
         self,
         aor: bytes,
         contact: bytes,
-        unresponsive: bool,
+        is_unresponsive: bool,
         now_ms: int,
-        received: bytes | None = None,
+        received_address: bytes | None = None,
     ) -> bool:
         """Mark a registered contact as responding or not responding to NAT keepalive pings.
 
-        If `received` is given, only the binding with that source address is marked. Return False if
-        the AoR has no such binding.
+        If `received_address` is given, only the binding with that source address is marked. Return
+        False if the AoR has no such binding.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, cas_token = self._read_bindings(aor)
@@ -95,11 +95,11 @@ class LocationEditor:
             is_found = False
             for binding in stored:
                 if (
-                    _matches_contact(binding, contact, received)
+                    _matches_contact(binding, contact, received_address)
                     and not binding.flags & TOMBSTONE_FLAG
                 ):
                     binding.is_unresponsive, binding.replication_version, is_found = (
-                        unresponsive,
+                        is_unresponsive,
                         version,
                         True,
                     )

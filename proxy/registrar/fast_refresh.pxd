@@ -26,7 +26,9 @@ cdef class RegisterRefreshFastPath:
         long long now_ms, RegistrarRules rules, HybridClock clock)
     cdef bint is_simple_register(self, Message message, Address source) noexcept
     cdef bytes simple_aor(self, Message message, Domains domains)
-    cdef unsigned int allowed_methods(self, Message message, RegistrarRules rules) except? 0
+    cdef unsigned int allow_header_to_method_mask(
+        self, Message message, RegistrarRules rules
+    ) except? 0
     cdef bint matches_binding(
         self, Message message, Bytes stored, int *contact, Address source, bytes listener,
         bytes tag) except -1

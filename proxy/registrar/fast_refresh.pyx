@@ -185,7 +185,7 @@ cdef class RegisterRefreshFastPath:
             or not self.matches_binding(message, stored, contact, source, listener, rules.tag)
         ):
             return None
-        methods = self.allowed_methods(message, rules)
+        methods = self.allow_header_to_method_mask(message, rules)
         expires = rules.granted_expires(requested)
         if uses_source and 0 < rules.nat_expires < expires:
             expires = rules.nat_expires
@@ -272,7 +272,9 @@ cdef class RegisterRefreshFastPath:
             return None
         return p[start + 4 : host_start + size]
 
-    cdef unsigned int allowed_methods(self, Message message, RegistrarRules rules) except? 0:
+    cdef unsigned int allow_header_to_method_mask(
+        self, Message message, RegistrarRules rules
+    ) except? 0:
         """Return the bit mask for the Allow header, reusing the last result if it is the same."""
         cdef Bytes p = message.data
         cdef int index = message._first_line_by_header_id[ALLOW] - 1
@@ -283,7 +285,7 @@ cdef class RegisterRefreshFastPath:
         size = message.value_end[index] - start
         if len(self.allow) != size or memcmp(PyBytes_AS_STRING(self.allow), p + start, size) != 0:
             self.allow = p[start : start + size]
-            self.methods = rules.allowed_methods(self.allow)
+            self.methods = rules.allow_header_to_method_mask(self.allow)
         return self.methods
 
     cdef bint matches_binding(

@@ -57,7 +57,7 @@ cdef list _one_flow_per_phone(list targets)
 @cython.locals(target=Target, q="unsigned int")
 cdef Target _target_from_binding(bytes payload, Py_ssize_t offset, unsigned int methods)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t)
-cpdef bytes read_source_hosts_of_binding(bytes payload, Py_ssize_t offset)
+cpdef bytes read_source_hosts_of_binding(bytes location_record, Py_ssize_t binding_offset)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_sips(bytes uri) except -1
 cpdef bint has_tls_transport(bytes address) except -1

@@ -194,21 +194,21 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     return target
 
 
-def read_source_hosts_of_binding(payload: bytes, offset: int) -> bytes:
+def read_source_hosts_of_binding(location_record: bytes, binding_offset: int) -> bytes:
     """Return the source and Via hosts of the REGISTER that created a stored binding.
 
     The hosts are stored, for toll fraud checks, only if requests for the binding go to a host other
-    than the one that sent the REGISTER. For all other bindings the result is empty. `offset` is the
-    binding's offset in the location record `payload`.
+    than the one that sent the REGISTER. For all other bindings the result is empty.
+    `binding_offset` is the binding's offset in the record.
     """
-    start = offset_of_binding_string(payload, offset, BINDING_STRING_COUNT)
-    end = offset_after_binding_strings(payload, offset)
+    start = offset_of_binding_string(location_record, binding_offset, BINDING_STRING_COUNT)
+    end = offset_after_binding_strings(location_record, binding_offset)
     if (
         end - start < _MIN_BYTES_OF_REGISTER_SOURCE_FIELD
-        or validate_and_count_name_value_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
+        or validate_and_count_name_value_pairs(location_record, start, end, 0xFF, 0xFFFF) < 0
     ):
         return b""
-    return dict(decode_pairs(payload[start:end])).get(REGISTERED_FROM_HOSTS_FIELD, b"")
+    return dict(decode_pairs(location_record[start:end])).get(REGISTERED_FROM_HOSTS_FIELD, b"")
 
 
 def is_sips(uri: bytes) -> bool:

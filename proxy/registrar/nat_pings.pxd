@@ -40,7 +40,7 @@ cdef class NatPingScheduler:
         buckets="long long", first_bucket="long long", end_bucket="long long", round_ms="long long",
         now_at="long long", pings=list,
     )
-    cpdef list due_pings(self, long long wall_ms, long long interval, int worker_index,
+    cpdef list collect_due_pings(self, long long wall_ms, long long interval_s, int worker_index,
         int worker_count,
                    bytes call_id)
     cdef int _begin_ping_cycle(self, long long cycle_number) except -1

@@ -127,19 +127,19 @@ class NatPingScheduler:
         self.unresponsive_contacts: dict[int, tuple[bytes, bytes, bytes]] = {}
         self.unresponsive_in_previous_cycle: dict[int, tuple[bytes, bytes, bytes]] = {}
 
-    def due_pings(
-        self, wall_ms: int, interval: int, worker_index: int, worker_count: int, call_id: bytes
+    def collect_due_pings(
+        self, wall_ms: int, interval_s: int, worker_index: int, worker_count: int, call_id: bytes
     ) -> list[NatPing]:
         """Return the NAT keepalive pings that this worker must send now.
 
-        Each contact is pinged every `interval` seconds. The location table is split into
+        Each contact is pinged every `interval_s` seconds. The location table is split into
         `worker_count` equal parts, and this worker pings the contacts in the part with the index
         `worker_index`.
         """
         buckets = self.table.bucket_mask + 1
         first_bucket = buckets * worker_index // worker_count
         end_bucket = buckets * (worker_index + 1) // worker_count
-        round_ms = interval * 1_000
+        round_ms = interval_s * 1_000
         now_at = first_bucket + (end_bucket - first_bucket) * (wall_ms % round_ms) // round_ms
         pings: list[NatPing] = []
         if (
@@ -148,12 +148,12 @@ class NatPingScheduler:
         ):
             self.next_table_bucket = now_at
         elif wall_ms // round_ms != self.ping_cycle_number:
-            self._queue_pings_up_to_bucket(end_bucket, wall_ms // 1_000, interval, call_id, pings)
+            self._queue_pings_up_to_bucket(end_bucket, wall_ms // 1_000, interval_s, call_id, pings)
             self.next_table_bucket = first_bucket
         if wall_ms // round_ms != self.ping_cycle_number:
             self._begin_ping_cycle(wall_ms // round_ms)
         self.last_run_at_ms = wall_ms
-        self._queue_pings_up_to_bucket(now_at, wall_ms // 1_000, interval, call_id, pings)
+        self._queue_pings_up_to_bucket(now_at, wall_ms // 1_000, interval_s, call_id, pings)
         return pings
 
     def _begin_ping_cycle(self, cycle_number: int) -> None:
@@ -195,7 +195,7 @@ class NatPingScheduler:
             <= get_u32(payload, offset + MODIFIED_TIME_OFFSET) + interval
             and (
                 self.cluster is None
-                or self.cluster.is_this_node_responsible(
+                or self.cluster.is_this_node_responsible_for_record(
                     # a binding has no tag if it was saved before one was configured
                     read_binding_text_field(payload, offset, SHARING_TAG_STRING_INDEX)
                     or self.location_editor.registrar_rules.tag,
@@ -263,7 +263,9 @@ class NatPingScheduler:
                 self.location_editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True
             if not get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
-                self.location_editor.set_unresponsive(aor, contact, True, now * 1_000, received)
+                self.location_editor.set_contact_unresponsive(
+                    aor, contact, True, now * 1_000, received
+                )
         return False
 
     def _build_options(self, contact: bytes, socket: bytes, ping_id: int, call_id: bytes) -> bytes:
@@ -330,5 +332,7 @@ class NatPingScheduler:
             if unresponsive is not None:
                 aor, contact, received = unresponsive
                 with suppress(ShmError):  # retried on the next response
-                    self.location_editor.set_unresponsive(aor, contact, False, wall_ms, received)
+                    self.location_editor.set_contact_unresponsive(
+                        aor, contact, False, wall_ms, received
+                    )
         return foreign_ids

@@ -71,21 +71,26 @@ class OpensipsColumnCache:
     def __init__(self) -> None:
         self._data_by_aor: dict[bytes, dict[str, OpensipsContactData]] = {}
 
-    def store_row(self, aor: bytes, row: Mapping[str, Any]) -> None:
+    def cache_opensips_only_columns(
+        self, aor: bytes, binding_to_location_row: Mapping[str, Any]
+    ) -> None:
         """Cache the fields of a `location` row that only OpenSIPS uses, so that they can be put
         back when sipherd rewrites the row.
         """
-        opensips_data = extract_opensips_data(row)
+        opensips_data = extract_opensips_data(binding_to_location_row)
         if opensips_data != NO_OPENSIPS_DATA:
-            self._data_by_aor.setdefault(aor, {})[str(row["contact"])] = opensips_data
+            self._data_by_aor.setdefault(aor, {})[str(binding_to_location_row["contact"])] = (
+                opensips_data
+            )
         elif aor in self._data_by_aor:  # drop what was stored earlier
-            self._data_by_aor[aor].pop(str(row["contact"]), None)
+            self._data_by_aor[aor].pop(str(binding_to_location_row["contact"]), None)
 
     def restore_rows(self, aor: bytes, rows: list[LocationRow]) -> None:
         """Put back the data that only OpenSIPS uses into an AoR's `location` rows.
 
-        Call this before the rows are written to the database. The data was cached by `store_row`,
-        and would otherwise be lost because sipherd builds the rows from its own bindings.
+        Call this before the rows are written to the database. The data was cached by
+        `cache_opensips_only_columns`, and would otherwise be lost because sipherd builds the rows
+        from its own bindings.
         """
         parts = self._data_by_aor.get(aor, {})
         for row in rows:

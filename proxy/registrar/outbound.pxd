@@ -4,6 +4,6 @@ from proxy.sip.message cimport Message
 
 cdef int CONTACT, PATH, REQUIRE, SUPPORTED
 
-cpdef bytes outbound_require_header(Message request, bint accepts_path)
+cpdef bytes build_require_outbound_header(Message request, bint accepts_path)
 @cython.locals(line=bytes, options=bytes)
 cdef bint _has_outbound_option_tag(Message request, int header) except -1

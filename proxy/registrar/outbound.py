@@ -14,7 +14,7 @@ from proxy.sip.uri import parse_uri
 _REQUIRE_OUTBOUND_HEADER: Final = b"Require: outbound\r\n"
 
 
-def outbound_require_header(request: Message, accepts_path: bool) -> bytes:
+def build_require_outbound_header(request: Message, accepts_path: bool) -> bytes:
     """Return `Require: outbound` for the 200 to a REGISTER, or b"" if SIP Outbound is not used.
 
     Outbound (RFC 5626) is used if all of these hold:

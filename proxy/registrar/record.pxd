@@ -31,7 +31,9 @@ cdef int _append_binding_text_field(
     BytesBuilder draft, bytes payload, Py_ssize_t offset, int string_index
 ) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
-cpdef bytes read_binding_text_field(bytes payload, Py_ssize_t offset, int string_index)
+cpdef bytes read_binding_text_field(
+    bytes location_record, Py_ssize_t binding_offset, int field_index
+)
 @cython.locals(p="const unsigned char *", length=Py_ssize_t, start=Py_ssize_t)
 cpdef bint binding_text_field_equals(
     bytes payload, Py_ssize_t offset, int string_index, bytes value
@@ -44,7 +46,9 @@ cpdef bint is_binding_live(
 cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes contact) except -2
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, earliest="unsigned int",
                expires="unsigned int", removable_at="unsigned long long", _=Py_ssize_t)
-cpdef unsigned int next_cleanup_time(bytes payload, Py_ssize_t binding_count) except? 0
+cpdef unsigned int next_binding_cleanup_time(
+    bytes location_record, Py_ssize_t binding_count
+) except? 0
 cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t offset) noexcept
 @cython.locals(p="const unsigned char *", increment="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
 cpdef unsigned int count_bindings_without_tombstones(

@@ -89,14 +89,14 @@ def offset_of_binding_string(record: bytes, offset: int, string_index: int) -> i
     return start
 
 
-def read_binding_text_field(payload: bytes, offset: int, string_index: int) -> bytes:
-    """Return a text field of the binding at `offset` in an encoded location record. `string_index`
-    selects the field and is a constant from layout.py, such as `CONTACT_STRING_INDEX` or
-    `CALL_ID_STRING_INDEX`.
+def read_binding_text_field(location_record: bytes, binding_offset: int, field_index: int) -> bytes:
+    """Return a text field of the binding at `binding_offset` in an encoded location record.
+    `field_index` selects the field and is a constant from layout.py, such as `CONTACT_STRING_INDEX`
+    or `CALL_ID_STRING_INDEX`.
     """
-    p = payload
-    start = offset_of_binding_string(p, offset, string_index)
-    return p[start : start + get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * string_index)]
+    p = location_record
+    start = offset_of_binding_string(p, binding_offset, field_index)
+    return p[start : start + get_u16(p, binding_offset + STRING_LENGTHS_OFFSET + 2 * field_index)]
 
 
 def _append_binding_text_field(
@@ -144,13 +144,13 @@ def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
     return -1
 
 
-def next_cleanup_time(payload: bytes, binding_count: int) -> int:
+def next_binding_cleanup_time(location_record: bytes, binding_count: int) -> int:
     """Return the Unix time at which a location record next needs cleaning up, or `NEVER_EXPIRES`.
 
     That is when its first binding expires, or when the tombstone of a removed binding may be
     dropped.
     """
-    p = payload
+    p = location_record
     earliest = NEVER_EXPIRES
     offset = HEADER_BYTES
     for _ in range(binding_count):

@@ -255,7 +255,7 @@ def _read_contacts(registration: ParsedRegister, request: Message) -> None:
     if allow is not None:
         if request.next_header_index(request.first_header_index(ALLOW)) >= 0:
             allow = b",".join(request.headers(ALLOW))
-        registration.allowed_methods_mask = rules.allowed_methods(allow)
+        registration.allowed_methods_mask = rules.allow_header_to_method_mask(allow)
     user_agent = request.header(USER_AGENT)
     if user_agent is not None:
         registration.user_agent = (

@@ -79,7 +79,7 @@ cdef class BindingsCodec(RecordCodec):
                    q="unsigned char *")
     cpdef bytes encode_delta(self, bytes encoded_record, unsigned long long static_fields_hash)
     @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", expanded=bytes)
-    cpdef bytes expand_delta(self, bytes encoded_record, bytes local)
+    cpdef bytes rebuild_record_from_delta(self, bytes encoded_record, bytes local_record)
     cpdef bytes merge(self, bytes local, bytes remote)
     @cython.locals(
         count=Py_ssize_t, index=Py_ssize_t, expired_count=Py_ssize_t, offset=Py_ssize_t,

@@ -393,27 +393,29 @@ class BindingsCodec(RecordCodec):
         put_u64(q, end, static_fields_hash)
         return draft.to_bytes()
 
-    def expand_delta(self, encoded_record: bytes, local: bytes | None) -> bytes | None:
+    def rebuild_record_from_delta(
+        self, encoded_record: bytes, local_record: bytes | None
+    ) -> bytes | None:
         """Rebuild a full location record from a delta record that a peer has sent.
 
         A delta record replicates a registration refresh. It carries a hash in place of the
-        bindings' strings. The strings are taken from the local record `local`. Return None if the
-        local strings do not match the hash. A full record is returned unchanged.
+        bindings' strings. The strings are taken from the local record. Return None
+        if the local strings do not match the hash. A full record is returned unchanged.
         """
         if encoded_record[0] != FORMAT_VERSION_WITHOUT_STRINGS:
             return encoded_record
         end = len(encoded_record) - _DELTA_RECORD_HASH_BYTES
-        if local is None or binding_count(local) != encoded_record[1]:
+        if local_record is None or binding_count(local_record) != encoded_record[1]:
             return None
-        if get_u64(encoded_record, end) != hash_64bit_words(local, end):
+        if get_u64(encoded_record, end) != hash_64bit_words(local_record, end):
             return None
         draft = _scratch_record_builder
         draft.reset()
         draft.add_slice(encoded_record, 0, end)
-        draft.add_slice(local, end, len(local))
+        draft.add_slice(local_record, end, len(local_record))
         q = draft.buffer
         q[0] = FORMAT_VERSION
-        put_u32(q, 4, len(local))
+        put_u32(q, 4, len(local_record))
         expanded = draft.to_bytes()
         return expanded if self.is_valid_body(expanded) else None
 

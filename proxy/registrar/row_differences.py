@@ -16,8 +16,8 @@ from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.rows import (
     DatetimeConverter,
     LocationRow,
-    binding_contact_ids,
-    location_row,
+    binding_to_location_row,
+    compute_contact_ids_for_bindings,
     split_aor,
 )
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
@@ -71,18 +71,22 @@ NO_KNOWN_ROWS: Final = CachedRowVersionsOfAor(())
 
 
 def make_cached_row_versions(
-    versions: Iterable[tuple[int, int]], static_fields_digest: int = 0, removal_version: int = 0
+    row_id_version_pairs: Iterable[tuple[int, int]],
+    static_fields_digest: int = 0,
+    newest_tombstone_version: int = 0,
 ) -> CachedRowVersionsOfAor:
     """Build a `CachedRowVersionsOfAor`, which records the rows that the database holds for one AoR.
 
     Args:
-        versions: A (row ID, version) pair for each row.
+        row_id_version_pairs: A (row ID, version) pair for each row.
         static_fields_digest: A digest of the fields that a registration refresh leaves unchanged; 0
             if unknown.
-        removal_version: The version of the last binding removal written to the database.
+        newest_tombstone_version: The version of the last binding removal written to the database.
     """
     return CachedRowVersionsOfAor(
-        tuple(item for pair in versions for item in pair), static_fields_digest, removal_version
+        tuple(item for pair in row_id_version_pairs for item in pair),
+        static_fields_digest,
+        newest_tombstone_version,
     )
 
 
@@ -123,9 +127,11 @@ def compute_row_changes(
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
     name = user if default_domain else key
-    binding_by_id = dict(zip(binding_contact_ids(name, live, by_call_id), live, strict=True))
+    binding_by_id = dict(
+        zip(compute_contact_ids_for_bindings(name, live, by_call_id), live, strict=True)
+    )
     rows = [
-        location_row(key, binding, identity, to_db_time)
+        binding_to_location_row(key, binding, identity, to_db_time)
         for identity, binding in binding_by_id.items()
         if binding.replication_version != versions.get(identity)
         or known.static_fields_digest == COMMIT_OUTCOME_UNKNOWN_SENTINEL

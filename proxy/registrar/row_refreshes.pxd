@@ -17,5 +17,6 @@ cpdef long long hash_static_binding_fields(bytes payload) except? 0
                modified="long long", last_time="long long", cseq="unsigned int",
                refreshes=list, new_rows=dict, full_writes=list, rows=tuple, db_time=str)
 cpdef object plan_location_writes(
-    object keys, SharedHashTable table, dict known_rows, unsigned int node, object to_db_time
+    object changed_aors, SharedHashTable table, dict database_rows_by_aor,
+    unsigned int local_node_id, object to_db_time
 )

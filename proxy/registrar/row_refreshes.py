@@ -70,26 +70,27 @@ def hash_static_binding_fields(payload: bytes) -> int:
 
 
 def plan_location_writes(
-    keys: Iterable[bytes],
+    changed_aors: Iterable[bytes],
     table: SharedHashTable,
-    known_rows: Mapping[bytes, CachedRowVersionsOfAor],
-    node: int,
+    database_rows_by_aor: Mapping[bytes, CachedRowVersionsOfAor],
+    local_node_id: int,
     to_db_time: DatetimeConverter,
 ) -> LocationWritePlan:
     """Sort changed location records into plain registration refreshes and all other changes.
 
-    A refresh that this node received can be written to the database with a short UPDATE. `keys` are
-    the AoRs of the changed records in `table`, and `known_rows` describes their current database
-    rows. `node` is this node's ID. `to_db_time` converts a Unix time to the database's format.
+    A refresh that this node received can be written to the database with a short UPDATE.
+    `changed_aors` are the AoRs of the changed records in `table`, and `database_rows_by_aor`
+    describes their current database rows. `local_node_id` is this node's ID. `to_db_time` converts
+    a Unix time to the database's format.
     """
     refreshes: list[RefreshUpdateParameters] = []
     new_rows: dict[bytes, CachedRowVersionsOfAor] = {}
     full_writes: list[tuple[bytes, bytes | None]] = []
     last_time = -1
     db_time = ""
-    for key in keys:
+    for key in changed_aors:
         payload = table.read_with_cas_token(key)[0]
-        previous_rows = known_rows.get(key)
+        previous_rows = database_rows_by_aor.get(key)
         if payload is None or previous_rows is None:
             full_writes.append((key, payload))
             continue
@@ -103,7 +104,7 @@ def plan_location_writes(
         new_version = get_u64(p, HEADER_BYTES + BINDING_VERSION_OFFSET)
         if new_version == version:
             continue  # already written
-        if get_u16(p, HEADER_BYTES + ORIGIN_NODE_OFFSET) != node:
+        if get_u16(p, HEADER_BYTES + ORIGIN_NODE_OFFSET) != local_node_id:
             full_writes.append((key, payload))  # another node may have written it first
             continue
         modified = get_u32(p, HEADER_BYTES + MODIFIED_TIME_OFFSET)

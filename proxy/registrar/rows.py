@@ -21,12 +21,12 @@ import orjson
 
 from proxy.errors import CorruptRecord
 from proxy.registrar.binding import Binding
-from proxy.registrar.contact_id import contact_ids
+from proxy.registrar.contact_id import compute_opensips_contact_ids
 from proxy.registrar.domains import normalize_domain
 from proxy.registrar.layout import FIRST_USER_DEFINED_FLAG_BIT, FLAG_BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import NAT_FLAG_NAME, SIPHERD_FLAGS_KV_KEY
 from proxy.shm.named_values import decode_pairs
-from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
+from proxy.sip.socket_names import convert_from_opensips_socket_name, to_opensips_socket
 
 LocationRow = dict[str, Any]
 DatetimeConverter = Callable[[int], Any]  # converts Unix time to the database's DATETIME value
@@ -62,13 +62,14 @@ def split_aor(key: bytes) -> tuple[bytes, bytes]:
     return user, domain
 
 
-def location_row(
-    key: bytes, binding: Binding, row_id: int, to_db_time: DatetimeConverter
+def binding_to_location_row(
+    aor_key: bytes, binding: Binding, row_id: int, to_db_time: DatetimeConverter
 ) -> LocationRow:
-    """Convert one binding of the AoR `key` to a row of the `location` table. `row_id` is the value
-    for the `contact_id` column, and `to_db_time` converts a Unix time to the database's format.
+    """Convert one binding of the AoR `aor_key` to a row of the `location` table. `row_id` is the
+    value for the `contact_id` column, and `to_db_time` converts a Unix time to the database's
+    format.
     """
-    user, domain = split_aor(key)
+    user, domain = split_aor(aor_key)
     behind_nat = binding.flags & FLAG_BEHIND_NAT
     kv_items: dict[str, str] = {}
     if not behind_nat and binding.received:
@@ -78,7 +79,7 @@ def location_row(
     if binding.reg_id:
         kv_items["_ri"] = str(binding.reg_id)
     # Always set. If OpenSIPS rewrites the row, it moves this key to the front, which
-    # `read_kv_store_version` detects.
+    # `parse_binding_version` detects.
     kv_items["_on"] = str(binding.origin_node)
     if binding.flags >> FIRST_USER_DEFINED_FLAG_BIT:
         kv_items[SIPHERD_FLAGS_KV_KEY] = str(binding.flags)
@@ -166,13 +167,13 @@ def ascii_only_row(row: LocationRow) -> LocationRow:
     return ascii_row
 
 
-def read_kv_store_version(kv_store: Any) -> int:
-    """Return the binding version that sipherd stores at the start of the `kv_store` column of a
-    `location` row. Return 0 if another program wrote the column.
+def parse_binding_version(kv_store_column: Any) -> int:
+    """Return the binding version that sipherd stores at the start of the `kv_store_column` column
+    of a `location` row. Return 0 if another program wrote the column.
     """
-    if not isinstance(kv_store, str) or not kv_store.startswith(KV_STORE_PREFIX):
+    if not isinstance(kv_store_column, str) or not kv_store_column.startswith(KV_STORE_PREFIX):
         return 0
-    digits = kv_store[len(KV_STORE_PREFIX) : len(KV_STORE_PREFIX) + 16]
+    digits = kv_store_column[len(KV_STORE_PREFIX) : len(KV_STORE_PREFIX) + 16]
     return int(digits, 16) if len(digits) == 16 and not digits.strip(HEX_DIGITS) else 0
 
 
@@ -235,11 +236,13 @@ class LocationRowReader:
         binding.path = _bytes_from_column("path", row, kv_items)
         binding.user_agent = _bytes_from_column("user_agent", row, kv_items)
         binding.instance = _bytes_from_column("sip_instance", row, kv_items).strip(b'"')
-        binding.socket = from_opensips_socket(_bytes_from_column("socket", row, kv_items))
+        binding.socket = convert_from_opensips_socket_name(
+            _bytes_from_column("socket", row, kv_items)
+        )
         binding.allowed_methods_mask = (
             _ALL_SIP_METHODS_MASK if row["methods"] is None else _int_from_column(row["methods"])
         )
-        binding.replication_version = read_kv_store_version(row["kv_store"])
+        binding.replication_version = parse_binding_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
         modified_at = (
             binding.replication_version // BINDING_VERSION_TICKS_PER_SECOND
@@ -324,10 +327,13 @@ def _received_address(uri: bytes) -> bytes:
     return uri.rpartition(b"@")[2].removeprefix(b"sip:").replace(b";transport=udp", b"")
 
 
-def binding_contact_ids(key: bytes, bindings: list[Binding], by_call_id: bool) -> list[int]:
+def compute_contact_ids_for_bindings(
+    aor: bytes, bindings: list[Binding], include_call_id: bool
+) -> list[int]:
     """Return the value of the `location` table's `contact_id` column for each binding of the AoR
-    `key`. If `by_call_id` is True, the value depends on the binding's Call-ID too.
+    `aor`. If `include_call_id` is True, the value depends on the binding's Call-ID too.
     """
-    return contact_ids(
-        key, [(binding.contact, binding.call_id if by_call_id else b"") for binding in bindings]
+    return compute_opensips_contact_ids(
+        aor,
+        [(binding.contact, binding.call_id if include_call_id else b"") for binding in bindings],
     )

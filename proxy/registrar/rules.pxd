@@ -19,7 +19,7 @@ cdef class RegistrarRules:
     cdef readonly object push
     cdef dict _method_mask_by_allow_header
 
-    cpdef unsigned int allowed_methods(self, bytes allow) except? 0
+    cpdef unsigned int allow_header_to_method_mask(self, bytes allow_header) except? 0
     cpdef bint is_too_brief(self, long long seconds)
     @cython.locals(shortened="long long", fraction=double, jitter_s=double)
     cpdef long long granted_expires(self, long long seconds) except? 0

@@ -113,18 +113,18 @@ class RegistrarRules:
             if not is_valid:
                 raise ValueError(message)
 
-    def allowed_methods(self, allow: bytes) -> int:
+    def allow_header_to_method_mask(self, allow_header: bytes) -> int:
         """Convert the value of an Allow header to a bit mask of SIP methods. Results are cached,
         because few distinct values occur.
         """
-        mask = self._method_mask_by_allow_header.get(allow)
+        mask = self._method_mask_by_allow_header.get(allow_header)
         if mask is None:
-            mask = methods_mask(allow)
-            if len(allow) > MAX_MEMOIZED_INPUT_BYTES:
+            mask = methods_mask(allow_header)
+            if len(allow_header) > MAX_MEMOIZED_INPUT_BYTES:
                 return mask
             if len(self._method_mask_by_allow_header) >= _ALLOW_HEADER_CACHE_SIZE:
                 self._method_mask_by_allow_header.clear()
-            self._method_mask_by_allow_header[allow] = mask
+            self._method_mask_by_allow_header[allow_header] = mask
         return mask
 
     def is_too_brief(self, seconds: int) -> bool:

@@ -9,7 +9,7 @@ from proxy.registrar.lookup cimport lookup, read_source_hosts_of_binding
 from proxy.registrar.binding_update cimport BindingUpdate, compute_binding_update
 from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (
-    binding_count, build_contact_header_lines, next_cleanup_time, find_contact_offset,
+    binding_count, build_contact_header_lines, next_binding_cleanup_time, find_contact_offset,
     highest_replication_version,
     is_binding_live,
     copy_with_refreshed_binding, binding_text_field_equals, count_bindings_without_tombstones,

@@ -23,7 +23,7 @@ from proxy.registrar.layout import (
     USER_AGENT_STRING_INDEX,
 )
 from proxy.registrar.lookup import Target, lookup, read_source_hosts_of_binding
-from proxy.registrar.outbound import outbound_require_header
+from proxy.registrar.outbound import build_require_outbound_header
 from proxy.registrar.record import (
     binding_count,
     binding_text_field_equals,
@@ -33,7 +33,7 @@ from proxy.registrar.record import (
     find_contact_offset,
     highest_replication_version,
     is_binding_live,
-    next_cleanup_time,
+    next_binding_cleanup_time,
 )
 from proxy.registrar.registration import ParsedRegister, contact_reg_id, parse_register_request
 from proxy.registrar.rules import RegistrarRules
@@ -122,7 +122,7 @@ class Registrar:
             )
             if headers is not None:
                 if _may_use_outbound(request, headers):
-                    headers += outbound_require_header(request, rules.accepts_path)
+                    headers += build_require_outbound_header(request, rules.accepts_path)
                 refresh_result = _make_result(200, b"OK", headers, fast_refresh.aor)
                 refresh_result.is_record_changed = True
                 return refresh_result
@@ -225,7 +225,7 @@ class Registrar:
             contact.q,
             registration.registrar_rules.node,
         )
-        next_expiry_at = next_cleanup_time(record, count)
+        next_expiry_at = next_binding_cleanup_time(record, count)
         gauge_value = count_bindings_without_tombstones(record, count)
         if not self.location_table.commit(
             registration.aor, cas_token, record, next_expiry_at, gauge_value
@@ -346,7 +346,7 @@ def _make_200_ok_result(
     if record is not None and count:
         headers = build_contact_header_lines(record, count, registration.now_s)
         if _may_use_outbound(registration.request, headers):
-            headers += outbound_require_header(
+            headers += build_require_outbound_header(
                 registration.request, registration.registrar_rules.accepts_path
             )
     if (

@@ -63,11 +63,14 @@ class TombstoneCollector:
         """True while a scan of the table is in progress."""
         return self._scan_cursor != 0
 
-    def scan_next_batch(self, replicated_version: int, limit: int) -> int:
-        """Scan about `limit` location records, and delete excess tombstones (removal markers).
+    def delete_excess_in_next_batch(
+        self, fully_replicated_version: int, records_to_scan: int
+    ) -> int:
+        """Scan about `records_to_scan` location records, and delete excess tombstones (removal
+        markers).
 
-        Return the number of records deleted. `replicated_version` is the version below which every
-        node has all changes.
+        Return the number of records deleted. `fully_replicated_version` is the version below which
+        every node has all changes.
         """
         table = self.table
         if (
@@ -77,7 +80,7 @@ class TombstoneCollector:
             self._scan_cursor = self._delete_below_version = 0
             self._scanned_versions.clear()
             return 0
-        rows, self._scan_cursor = table.scan(self._scan_cursor, limit)
+        rows, self._scan_cursor = table.scan(self._scan_cursor, records_to_scan)
         removed = 0
         for key, payload in rows:
             count = binding_count(payload)
@@ -87,11 +90,11 @@ class TombstoneCollector:
                 == COUNT_INCREMENT_PER_UNREGISTERED_AOR
             ):
                 version = highest_replication_version(payload, count)
-                if version >= max(replicated_version, self._delete_below_version):
+                if version >= max(fully_replicated_version, self._delete_below_version):
                     self._scanned_versions.append(version)
                 elif self._remove_if_unchanged(key, payload):
                     removed += 1
-                    self.deleted_before_replication_count += version >= replicated_version
+                    self.deleted_before_replication_count += version >= fully_replicated_version
         if self._scan_cursor == 0:
             self._delete_below_version = self._cutoff_version_to_delete_oldest(
                 _count_excess_tombstones(table)

@@ -30,7 +30,7 @@ def apply_ban_record(
         source = parse_source_key(record_key[1:].decode())  # skip the leading zero byte
     except ValueError:
         return False
-    live = decode_record_or_default(encoded_ban).unexpired_contributions(wall_ms)
+    live = decode_record_or_default(encoded_ban).unexpired_per_node_values(wall_ms)
     if not live or source in trusted_networks:
         source_table.lift_ban(source, now_ms)
         return False

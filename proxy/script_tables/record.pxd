@@ -25,7 +25,7 @@ cdef class ScriptTableRecord:
     @cython.locals(live=list, part=NodeShareOfTableValue, total=object)
     cpdef object value(self, unsigned long long now_ms)
     @cython.locals(part=NodeShareOfTableValue)
-    cpdef list unexpired_contributions(self, unsigned long long now_ms)
+    cpdef list unexpired_per_node_values(self, unsigned long long now_ms)
     @cython.locals(cleared=ScriptTableRecord)
     cpdef ScriptTableRecord with_value(
         self, object value, unsigned long long expires_at_ms, tuple node_version,

@@ -164,7 +164,7 @@ class ScriptTableRecord:
         The value of a text record is the newest text. The value of a counter is the sum of the
         numbers written by all nodes.
         """
-        live = self.unexpired_contributions(now_ms)
+        live = self.unexpired_per_node_values(now_ms)
         if not live:
             return None
         part = live[-1]
@@ -175,7 +175,7 @@ class ScriptTableRecord:
             total += _int_or_zero(part.value)
         return total
 
-    def unexpired_contributions(self, now_ms: int) -> list[NodeShareOfTableValue]:
+    def unexpired_per_node_values(self, now_ms: int) -> list[NodeShareOfTableValue]:
         """Return the unexpired values that the individual nodes wrote to this record."""
         return [part for part in self.node_values if part.expires_at_ms > now_ms]
 
@@ -200,7 +200,7 @@ class ScriptTableRecord:
         `node_version`, a pair of version and node ID.
         """
         until_ms = self.tombstone_expires_at_ms
-        for part in self.unexpired_contributions(now_ms):
+        for part in self.unexpired_per_node_values(now_ms):
             until_ms = max(until_ms, part.expires_at_ms)
         return ScriptTableRecord(node_version, until_ms)
 
@@ -219,7 +219,7 @@ class ScriptTableRecord:
         counter keeps its expiry time, unless `reset_expiry` is True; this node's share then expires
         at `expires_at_ms`.
         """
-        live = self.unexpired_contributions(now_ms)
+        live = self.unexpired_per_node_values(now_ms)
         part = live[-1] if live else None
         if part is not None and isinstance(part.value, bytes):
             # an external program may have stored a number as text

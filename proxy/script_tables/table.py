@@ -98,7 +98,7 @@ class ScriptTable:
         return (
             None
             if value is None
-            else (value, record.unexpired_contributions(now_ms)[-1].expires_at_ms)
+            else (value, record.unexpired_per_node_values(now_ms)[-1].expires_at_ms)
         )
 
     def set(self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None) -> None:
@@ -155,7 +155,7 @@ class ScriptTable:
         record_parts: list[NodeShareOfTableValue] = []
 
         def to_tombstone(record: ScriptTableRecord, version: VersionAndNodeId) -> ScriptTableRecord:
-            record_parts[:] = record.unexpired_contributions(now_ms)
+            record_parts[:] = record.unexpired_per_node_values(now_ms)
             return record.as_tombstone(version, now_ms) if record_parts else record
 
         self._update_record(key, to_tombstone)
@@ -248,10 +248,10 @@ def _validate_number(value: int) -> int:
 
 
 def write_record_evicting_if_full(
-    records: SharedKeyValueStore,
-    name: bytes,
+    table: SharedKeyValueStore,
+    key: bytes,
     cas_token: int,
-    body: bytes | None,
+    encoded_record: bytes | None,
     counters: Counters,
 ) -> bool:
     """Write or delete one record of a policy's key-value table (script table).
@@ -261,16 +261,16 @@ def write_record_evicting_if_full(
     no room, the new record is dropped and the result is still True.
 
     Args:
-        records: The table in shared memory.
-        name: The record's key.
+        table: The table in shared memory.
+        key: The record's key.
         cas_token: The token returned when the record was read (see `SharedHashTable.commit`).
-        body: The encoded record, or None to delete it.
+        encoded_record: The encoded record, or None to delete it.
         counters: The statistics in which evictions are counted.
     """
-    if body is None:
-        return records.commit(name, cas_token, None, 0, 0)
+    if encoded_record is None:
+        return table.commit(key, cas_token, None, 0, 0)
     return _commit_decoded_record(
-        records, name, cas_token, decode_script_table_record(body), body, counters
+        table, key, cas_token, decode_script_table_record(encoded_record), encoded_record, counters
     )
 
 

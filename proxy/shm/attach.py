@@ -79,7 +79,9 @@ class FileBackedHashTable(SharedHashTable):
         Raise ShmError if the file cannot be trusted.
         """
         arena = Arena.open_exclusive(path)
-        header = layout.read_header(arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(
+            arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION
+        )
         table = open_table(cls, arena, header)
         layout.set_clean_shutdown_flag(arena, False)
         layout.set_boot_id(arena, boot_id)
@@ -98,7 +100,9 @@ class FileBackedHashTable(SharedHashTable):
         return open_table(
             cls,
             arena,
-            layout.read_header(arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION),
+            layout.read_shared_file_header(
+                arena, cls.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION
+            ),
         )
 
 
@@ -198,10 +202,10 @@ def _repair_chains_and_mark_linked_slots(
         if table.arena.u32(link_offset) == 0:
             continue
         chain_dropped = table.repair_chain(bucket)
-        offset = table.slabs.follow_slot_pointer(link_offset)
+        offset = table.slabs.read_slot_pointer(link_offset)
         while offset != 0:
             linked_slots[offset >> 5] = 1
-            offset = table.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
+            offset = table.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         if chain_dropped:
             dropped += chain_dropped
             damaged_buckets[bucket] = 1 + min(chain_dropped, 254)
@@ -223,7 +227,7 @@ def _sweep_unlinked_slots(
         size_class = slabs.page_size_class(page)
         if size_class < 0:
             continue
-        size = slabs.class_slot_size(size_class)
+        size = slabs.slot_bytes_for_size_class(size_class)
         offset = slabs.pages_offset + page * _PAGE_BYTES
         end = offset + _PAGE_BYTES
         while offset + size <= end:
@@ -253,11 +257,11 @@ def _relink_record(table: SharedHashTable, slot_offset: int, bucket: int) -> boo
     if not table.is_valid_record(slot_offset, bucket):
         return False
     key = table.read_slot_key(slot_offset)
-    offset = table.slabs.follow_slot_pointer(table.bucket_head_offset(bucket))
+    offset = table.slabs.read_slot_pointer(table.bucket_head_offset(bucket))
     while offset != 0:
         if table.read_slot_key(offset) == key:
             return False
-        offset = table.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
+        offset = table.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
     table.arena.put_u32(
         slot_offset + _SLOT_NEXT_LINK_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
     )

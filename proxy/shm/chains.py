@@ -86,7 +86,7 @@ class HashChains:
 
     def next_used_bucket(self, start: int, end: int) -> int:
         """Return the first bucket in `range(start, end)` that has a record; else `end`."""
-        while start < end and not self.slabs.follow_slot_pointer(self.bucket_head_offset(start)):
+        while start < end and not self.slabs.read_slot_pointer(self.bucket_head_offset(start)):
             start += 1
         return start
 
@@ -117,7 +117,7 @@ class HashChains:
         link_offset = self.bucket_head_offset(hash32)
         key_length = len(key)
         steps = 0
-        offset = self.slabs.follow_slot_pointer(link_offset)
+        offset = self.slabs.read_slot_pointer(link_offset)
         while offset != 0:
             if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size_at_offset(offset) == 0:
                 return _CORRUPT_CHAIN_SENTINEL
@@ -129,7 +129,7 @@ class HashChains:
                 break
             steps += 1
             link_offset = offset + _SLOT_NEXT_LINK_OFFSET
-            offset = self.slabs.follow_slot_pointer(link_offset)
+            offset = self.slabs.read_slot_pointer(link_offset)
         self._offset_of_link_to_found_slot = link_offset
         self._chain_steps_walked = steps
         return offset
@@ -197,11 +197,11 @@ class HashChains:
             if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
                 continue  # most buckets of a sparse table are empty
             self.repair_chain(bucket)
-            offset = self.slabs.follow_slot_pointer(self.bucket_head_offset(bucket))
+            offset = self.slabs.read_slot_pointer(self.bucket_head_offset(bucket))
             while offset != 0:
                 records += 1
                 gauge_sum += self.arena.u32(offset + _SLOT_STATISTICS_VALUE_OFFSET)
-                offset = self.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
+                offset = self.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         self.arena.put_u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET, records)
         self.arena.put_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, gauge_sum)
         if self.change_ring is not None:  # records were dropped, or a crashed writer logged nothing
@@ -216,7 +216,7 @@ class HashChains:
         link_offset = self.bucket_head_offset(bucket)
         steps = 0
         dropped = 0
-        offset = self.slabs.follow_slot_pointer(link_offset)
+        offset = self.slabs.read_slot_pointer(link_offset)
         while offset != 0:
             if self.is_valid_record(offset, bucket):
                 link_offset = offset + _SLOT_NEXT_LINK_OFFSET
@@ -232,7 +232,7 @@ class HashChains:
             if steps > 2 * _MAX_CHAIN_LENGTH:
                 self.arena.put_u32(self.bucket_head_offset(bucket), 0)
                 return dropped + 1
-            offset = self.slabs.follow_slot_pointer(link_offset)
+            offset = self.slabs.read_slot_pointer(link_offset)
         return dropped
 
     def recount_records(self) -> int:

@@ -29,7 +29,7 @@ cdef class TableChangeLogReader:
 
     cpdef skip_to_ring_head(self)
     @cython.locals(table_changes=list, ring=ChangeLogRingBuffer, state=int)
-    cpdef list encode_unread_changes(self, Py_ssize_t limit, long long now_ms)
+    cpdef list read_next_changes(self, Py_ssize_t limit, long long now_ms)
     @cython.locals(ring=ChangeLogRingBuffer, state=int)
     cpdef int read_next_entry(self, long long now_ms) except -1
     cpdef bint skip_own_change(self, bytes key, uint64_t end_position) except -1

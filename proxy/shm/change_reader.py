@@ -90,7 +90,7 @@ class TableChangeLogReader:
         self.has_missed_changes = False
         self._writer_stalled_since_ms = -1
 
-    def encode_unread_changes(self, limit: int, now_ms: int) -> list[TableChange]:
+    def read_next_changes(self, limit: int, now_ms: int) -> list[TableChange]:
         """Return the next unread table changes from the shared change log, at most `limit`.
 
         Fewer are returned if the log has no more entries, or if writers have overwritten unread
@@ -135,7 +135,7 @@ class TableChangeLogReader:
                 ):
                     return _ENTRY_NOT_YET_WRITTEN
                 # on the next read it is either skipped or published
-                ring.skip_unpublished_entry(self.position)
+                ring.skip_incomplete_entry(self.position)
             else:
                 self.position = ring.next_read_position
                 self._writer_stalled_since_ms = -1

@@ -38,7 +38,7 @@ cdef class ChangeLogRingBuffer:
                    length="uint32_t", size="size_t", key="bytes")
     cpdef int read_entry(self, uint64_t position) except -1
     @cython.locals(offset="size_t", slot_header="uint64_t")
-    cpdef bint skip_unpublished_entry(self, uint64_t position) except -1
+    cpdef bint skip_incomplete_entry(self, uint64_t position) except -1
     @cython.locals(key="bytes", copied="size_t")
     cdef bytes _read_key(self, uint64_t position, size_t size)
     cdef size_t _ring_slot_offset(self, uint64_t position)
@@ -49,7 +49,7 @@ cdef class ChangeLogRingBuffer:
     cpdef int cancel_reader_wakeup(self, uint32_t reader) except -1
     cpdef bint is_reader_sleeping(self, uint32_t reader) except -1
     cpdef int set_processed_position(self, uint32_t reader, uint64_t position) except -1
-    cpdef uint64_t processed_position(self, uint32_t reader) except? 0
+    cpdef uint64_t position_processed_by_reader(self, uint32_t reader_index) except? 0
     cdef size_t _reader_state_offset(self, uint32_t reader) except 0
 
 

@@ -116,7 +116,7 @@ class ChangeLogRingBuffer:
     @staticmethod
     def from_shared_memory(arena: Arena) -> ChangeLogRingBuffer:
         """Return the change ring in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
             arena, _RING_DATA_OFFSET + header.sizes_and_offsets[0] * _RING_SLOT_BYTES != arena.size
         )
@@ -249,7 +249,7 @@ class ChangeLogRingBuffer:
             else _ENTRY_RECORD_CHANGED
         )
 
-    def skip_unpublished_entry(self, position: int) -> bool:
+    def skip_incomplete_entry(self, position: int) -> bool:
         """Skip a change log entry that a stalled or crashed writer reserved but never completed.
 
         Return True if the entry was marked as skipped. If its writer is still alive, it appends the
@@ -323,13 +323,13 @@ class ChangeLogRingBuffer:
         self.arena.put_u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET, position)
         return 0
 
-    def processed_position(self, reader: int) -> int:
+    def position_processed_by_reader(self, reader_index: int) -> int:
         """Return the position in this change log up to which a reader has processed all changes.
 
-        `reader` is the index of the reading process. Depending on the reader, a change is processed
-        once it has been written to the database or replicated.
+        `reader_index` is the index of the reading process. Depending on the reader, a change is
+        processed once it has been written to the database or replicated.
         """
-        return self.arena.u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET)
+        return self.arena.u64(self._reader_state_offset(reader_index) + _PROCESSED_POSITION_OFFSET)
 
     def _reader_state_offset(self, reader: int) -> int:
         if reader >= _MAX_RING_READERS:

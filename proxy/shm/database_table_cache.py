@@ -68,7 +68,7 @@ class SharedDatabaseTableCache:
         """Attach to the database table copies in an existing shared memory mapping, without
         modifying them.
         """
-        geometry = layout.read_header(
+        geometry = layout.read_shared_file_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
         ).sizes_and_offsets
         row_lists = SharedDatabaseTableCache(arena, geometry[0], geometry[1])

@@ -58,7 +58,7 @@ class CallIdsOfDrainingWorker:
         """Open the set of a draining worker's Call-ID hashes in shared memory that is already
         mapped. The file header is checked, and nothing is written.
         """
-        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
             arena,
             header.sizes_and_offsets[0] != HASH_SLOT_COUNT

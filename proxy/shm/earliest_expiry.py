@@ -18,15 +18,17 @@ _SLOT_EXPIRY_OFFSET = layout.SLOT_EXPIRY_OFFSET
 _EXPIRY_BYTES = 8
 
 
-def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[int, int]:
+def scan_for_earliest_record_expiry(
+    table: SharedHashTable, cursor: int, max_buckets: int
+) -> tuple[int, int]:
     """Return the earliest record expiry time in part of a table, and the cursor to continue at.
 
-    `limit` buckets are examined from `cursor` on, as in `SharedHashTable.scan`. The time is
+    `max_buckets` buckets are examined from `cursor` on, as in `SharedHashTable.scan`. The time is
     `NO_EXPIRY` if they are empty. No lock is taken. The caller learns of records that are written
     meanwhile from the change ring, the shared log of table changes.
     """
     bucket = cursor
-    end = min(bucket + limit, table.bucket_mask + 1)
+    end = min(bucket + max_buckets, table.bucket_mask + 1)
     earliest = _NO_EXPIRY
     while bucket < end:
         heads = table.prefetch_buckets(bucket, end, _EXPIRY_BYTES)
@@ -43,12 +45,12 @@ def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
     Return 0 if the bucket is corrupt, so that the expiry scan runs at once and repairs it.
     """
     earliest = _NO_EXPIRY
-    offset = table.slabs.follow_slot_pointer(table.bucket_head_offset(bucket))
+    offset = table.slabs.read_slot_pointer(table.bucket_head_offset(bucket))
     steps = 0
     while offset != 0 and steps < _MAX_CHAIN_LENGTH:
         if table.slabs.slot_size_at_offset(offset) == 0:
             return 0
         earliest = min(earliest, table.arena.u64(offset + _SLOT_EXPIRY_OFFSET))
         steps += 1
-        offset = table.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
+        offset = table.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
     return earliest

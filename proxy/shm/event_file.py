@@ -12,15 +12,15 @@ from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing
 MIN_FILE_BYTES: Final = 1 << 20
 
 
-def split_text_fields(body: bytes, offset: int, sizes: Iterable[int]) -> list[bytes]:
-    """Return consecutive text fields with the given `sizes` from an encoded event, starting at
-    `offset`. Raise ShmError if the event is truncated.
+def split_text_fields(encoded_event: bytes, offset: int, field_sizes: Iterable[int]) -> list[bytes]:
+    """Return consecutive text fields with the given `field_sizes` from an encoded event, starting
+    at `offset`. Raise ShmError if the event is truncated.
     """
     texts = []
-    for size in sizes:
-        texts.append(body[offset : offset + size])
+    for size in field_sizes:
+        texts.append(encoded_event[offset : offset + size])
         offset += size
-    if offset > len(body):
+    if offset > len(encoded_event):
         raise ShmError("truncated event")
     return texts
 
@@ -70,7 +70,7 @@ class EventRingFile:
         position = self.ring_buffer.newest_position_in_bucket(bucket)
         while self.ring_buffer.has_event(position):
             previous = self.ring_buffer.previous_event_in_hash_chain(position, bucket)
-            body = self.ring_buffer.read_body(position)
+            body = self.ring_buffer.read_event_body(position)
             if not body:
                 return
             yield position, body
@@ -85,16 +85,16 @@ class EventRingFile:
         ring = self.ring_buffer
         for _ in range(max_events):
             position = ring.oldest_position()
-            if not position or not is_old(ring.read_body(position)):
+            if not position or not is_old(ring.read_event_body(position)):
                 return
             size = ring.event_size(position)
-            ring.discard_before(position + 1)
+            ring.discard_events_before(position + 1)
             ring.arena.zero(
                 ring.file_offset(position) + EVENT_HEADER_BYTES, size - EVENT_HEADER_BYTES
             )
 
-    def copy_from(self, old_file: Self) -> None:
-        """Copy the events of `old_file`, which this file replaces. Subclasses must implement
+    def copy_events_from(self, old_history: Self) -> None:
+        """Copy the events of `old_history`, which this file replaces. Subclasses must implement
         this.
         """
         raise NotImplementedError

@@ -27,7 +27,7 @@ cdef class EventRing:
         unsigned int source_bucket, unsigned int call_id_bucket,
     )
     @cython.locals(oldest=uint64_t)
-    cpdef discard_before(self, uint64_t min_position)
+    cpdef discard_events_before(self, uint64_t min_position)
     @cython.locals(previous=uint64_t)
     cdef unsigned int _distance_to_previous_event(
         self, unsigned int bucket, uint64_t position
@@ -41,7 +41,7 @@ cdef class EventRing:
         self, uint64_t position, unsigned int bucket
     ) except? 1
     @cython.locals(size=uint64_t, body=bytes)
-    cpdef bytes read_body(self, uint64_t position)
+    cpdef bytes read_event_body(self, uint64_t position)
     cpdef uint64_t oldest_position(self) except? 1
     cpdef uint64_t position_of_next_event(self, uint64_t position) except? 1
     cdef uint64_t _skip_padding(self, uint64_t position) except? 1
@@ -50,9 +50,9 @@ cdef class EventRing:
     cpdef size_t file_offset(self, uint64_t position) except? 1
 
 
-cpdef unsigned int search_index_bucket(bytes search_term) except? 4294967295
+cpdef unsigned int hash_search_term_to_bucket(bytes search_term) except? 4294967295
 @cython.locals(value=uint64_t, byte=int)
-cpdef unsigned int search_index_bucket_of_bytes(
+cpdef unsigned int hash_byte_range_to_bucket(
     const unsigned char *data, Py_ssize_t offset, Py_ssize_t end
 ) noexcept
 cpdef bytes normalize_search_term(bytes search_term)

@@ -75,7 +75,7 @@ class EventRing:
     @staticmethod
     def from_shared_memory(arena: Arena) -> EventRing:
         """Return the event ring in an existing mapping."""
-        layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         return EventRing(arena)
 
     def repair_index_after_crash(self) -> None:
@@ -107,7 +107,7 @@ class EventRing:
         size = (_EVENT_HEADER_BYTES + len(body) + 7) & ~7
         bytes_to_end = self.capacity_bytes - head % self.capacity_bytes
         position = head + bytes_to_end if bytes_to_end < size else head
-        self.discard_before(position + size - self.capacity_bytes)
+        self.discard_events_before(position + size - self.capacity_bytes)
         if position > head:
             arena.put_u32(self.file_offset(head), 0)
         header = zeroed_buffer(_EVENT_HEADER_BYTES)
@@ -126,7 +126,7 @@ class EventRing:
         arena.put_u64(_WRITE_POSITION_OFFSET, position + size)  # commit point
         self._add_to_index(position)
 
-    def discard_before(self, min_position: int) -> None:
+    def discard_events_before(self, min_position: int) -> None:
         """Discard all events that start before the ring position `min_position`."""
         oldest = self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET)
         while oldest < min_position:
@@ -170,7 +170,7 @@ class EventRing:
                 return position - 8 * distance if distance else 0
         return 0
 
-    def read_body(self, position: int) -> bytes:
+    def read_event_body(self, position: int) -> bytes:
         """Return the body of the event at `position`, or b"" if it has been overwritten."""
         size = self.event_size(position)
         body = (
@@ -208,14 +208,14 @@ class EventRing:
         return _RING_DATA_OFFSET + position % self.capacity_bytes
 
 
-def search_index_bucket(search_term: bytes) -> int:
+def hash_search_term_to_bucket(search_term: bytes) -> int:
     """Return the bucket of the event history's search index in which a user, number, host or
     Call-ID is listed.
     """
-    return search_index_bucket_of_bytes(search_term, 0, len(search_term))
+    return hash_byte_range_to_bucket(search_term, 0, len(search_term))
 
 
-def search_index_bucket_of_bytes(data: bytes, offset: int, end: int) -> int:
+def hash_byte_range_to_bucket(data: bytes, offset: int, end: int) -> int:
     """Return the search index bucket for the user, number, host or Call-ID in `data[offset:end]`.
 
     Letter case, the domain and a leading "+" are ignored, as in `normalize_search_term`.

@@ -80,7 +80,7 @@ class FlowTable:
     @staticmethod
     def from_shared_memory(arena: Arena) -> FlowTable:
         """Return the flow table in an existing mapping, without modifying it."""
-        slots, process_index = layout.read_header(
+        slots, process_index = layout.read_shared_file_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
         ).sizes_and_offsets[:2]
         layout.raise_if_file_header_invalid(

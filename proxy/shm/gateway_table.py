@@ -101,9 +101,9 @@ class GatewayTable:
     @staticmethod
     def from_shared_memory(arena: Arena) -> GatewayTable:
         """Return the gateway table in an existing mapping, without modifying it."""
-        rows = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[
-            0
-        ]
+        rows = layout.read_shared_file_header(
+            arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
+        ).sizes_and_offsets[0]
         layout.raise_if_file_header_invalid(arena, _ROWS_OFFSET + rows * _ROW_BYTES != arena.size)
         return GatewayTable(arena, rows)
 

@@ -13,8 +13,8 @@ from proxy.shm import history_codec
 from proxy.shm.event_file import EventRingFile, split_text_fields
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
+    hash_search_term_to_bucket,
     normalize_search_term,
-    search_index_bucket,
     strip_port,
 )
 from proxy.shm.history_codec import (
@@ -23,7 +23,7 @@ from proxy.shm.history_codec import (
     GATEWAY_CALLS_CATEGORY,
     PREVIOUS_EVENT_IN_CATEGORY_OFFSET,
     add_answered_call_to_history,
-    append_event,
+    append_and_index_history_event,
     encode_event,
     find_similar_recent_events,
     is_answered_call,
@@ -210,18 +210,18 @@ class HistoryEvent(NamedTuple):
             and 0 <= self.at_ms - earlier.at_ms < _REPEAT_MERGE_WINDOW_MS
         )
 
-    def supersedes_call_attempt(self, earlier: HistoryEvent) -> bool:
-        """Return True if this event should overwrite `earlier`, a previous attempt at the same
-        call.
+    def should_overwrite_earlier_call_attempt(self, earlier_event: HistoryEvent) -> bool:
+        """Return True if this event should overwrite `earlier_event`, a previous attempt at the
+        same call.
 
         Overwriting keeps the Call-ID of the latest attempt in the history. Return False if this
         event has no Call-ID or the same one. Also return False during a flood of rapid attempts, so
-        that only the repeat count of `earlier` is increased.
+        that only the repeat count of `earlier_event` is increased.
         """
-        gap_ms = self.at_ms - earlier.last_occurrence_ms
-        return self.call_id not in (b"", earlier.call_id) and gap_ms >= (
+        gap_ms = self.at_ms - earlier_event.last_occurrence_ms
+        return self.call_id not in (b"", earlier_event.call_id) and gap_ms >= (
             0
-            if earlier.occurrences < _MIN_REPEATS_FOR_CALL_FLOOD
+            if earlier_event.occurrences < _MIN_REPEATS_FOR_CALL_FLOOD
             else _MAX_MS_BETWEEN_CALLS_IN_FLOOD
         )
 
@@ -252,7 +252,7 @@ class CallAndRegistrationHistory(EventRingFile):
             event = HistoryEvent.decode(body)
         match = self.find_event_to_merge_with(event)
         if match is None:
-            append_event(self.ring_buffer, body, event.category)
+            append_and_index_history_event(self.ring_buffer, body, event.category)
             return True
         position, earlier = match
         if event.is_duplicate_of(earlier):
@@ -262,11 +262,11 @@ class CallAndRegistrationHistory(EventRingFile):
             max(event.last_occurrence_ms, earlier.last_occurrence_ms) - earlier.at_ms
         ) // 1_000
         occurrences = earlier.occurrences + event.occurrences
-        if event.supersedes_call_attempt(earlier):
+        if event.should_overwrite_earlier_call_attempt(earlier):
             event = event._replace(
                 at_ms=earlier.at_ms, repeat_span_s=until_s, occurrences=occurrences
             )
-            append_event(self.ring_buffer, event.encode(), event.category)
+            append_and_index_history_event(self.ring_buffer, event.encode(), event.category)
             if self.ring_buffer.has_event(position):  # unless the new event has overwritten it
                 arena.put_u32(offset + _OCCURRENCE_COUNT_OFFSET, 0)
             return True
@@ -282,7 +282,7 @@ class CallAndRegistrationHistory(EventRingFile):
             distance = arena.u32(
                 self.ring_buffer.file_offset(position) + PREVIOUS_EVENT_IN_CATEGORY_OFFSET
             )
-            body = self.ring_buffer.read_body(position)
+            body = self.ring_buffer.read_event_body(position)
             if not body:
                 return
             if (event := HistoryEvent.decode(body)).occurrences:
@@ -307,9 +307,9 @@ class CallAndRegistrationHistory(EventRingFile):
                 return position, earlier
         return None
 
-    def copy_from(self, old_file: Self) -> None:
+    def copy_events_from(self, old_history: Self) -> None:
         """Copy all events from the history file that this one replaces."""
-        for event in old_file.events():
+        for event in old_history.events():
             self.add(event)
 
     def delete_older_than(self, before_ms: int, max_events: int) -> None:
@@ -321,14 +321,14 @@ class CallAndRegistrationHistory(EventRingFile):
         events: list[HistoryEvent] = []
         text = text[:MAX_BYTES_PER_TEXT_FIELD]
         for bucket in dict.fromkeys(
-            map(search_index_bucket, (normalize_search_term(text), strip_port(text)))
+            map(hash_search_term_to_bucket, (normalize_search_term(text), strip_port(text)))
         ):
             events += islice(self._matching_events(bucket, text), max_events)
         return sorted(events, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
 
     def events_for_user(self, aor: bytes) -> Iterator[HistoryEvent]:
         """Yield the events of user@domain, newest first."""
-        return self._matching_events(search_index_bucket(normalize_search_term(aor)), aor)
+        return self._matching_events(hash_search_term_to_bucket(normalize_search_term(aor)), aor)
 
     def _matching_events(self, bucket: int, text: bytes) -> Iterator[HistoryEvent]:
         has_domain = b"@" in text  # if so, it appears verbatim in the event
@@ -344,7 +344,7 @@ class CallAndRegistrationHistory(EventRingFile):
     def events(self) -> Iterator[HistoryEvent]:
         """Yield all events, oldest first."""
         position = self.ring_buffer.oldest_position()
-        while position and (body := self.ring_buffer.read_body(position)):
+        while position and (body := self.ring_buffer.read_event_body(position)):
             if (event := HistoryEvent.decode(body)).occurrences:
                 yield event
             position = self.ring_buffer.position_of_next_event(position)
@@ -385,5 +385,5 @@ class CallAndRegistrationHistory(EventRingFile):
     def oldest_event_ms(self) -> int:
         """Return the time of the oldest event in Unix ms, or 0 if there is none."""
         position = self.ring_buffer.oldest_position()
-        body = self.ring_buffer.read_body(position) if position else b""
+        body = self.ring_buffer.read_event_body(position) if position else b""
         return HistoryEvent.decode(body).at_ms if body else 0

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
-from proxy.shm.event_ring cimport EventRing, search_index_bucket_of_bytes
+from proxy.shm.event_ring cimport EventRing, hash_byte_range_to_bucket
 from proxy.shm.packed cimport (
     immutable_copy, get_u16, get_u64, put_u16, put_u32, put_u64, zeroed_buffer,
 )
@@ -49,7 +49,7 @@ cdef bint _have_same_text(bytes body, bytes other_body, int field_index) except 
     user_bucket="unsigned int", position=uint64_t, head=size_t, previous=uint64_t,
     link_offset=size_t,
 )
-cpdef append_event(EventRing ring, bytes body, int category)
+cpdef append_and_index_history_event(EventRing ring, bytes encoded_event, int category)
 @cython.locals(offset=Py_ssize_t, end=Py_ssize_t)
 cdef unsigned int _search_bucket_for_text_field(
     const unsigned char *event, int field_index

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, search_index_bucket_of_bytes
+from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, hash_byte_range_to_bucket
 from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
 
 if not cython.compiled:
@@ -171,14 +171,14 @@ def add_answered_call_to_history(ring: EventRing, body: bytes) -> bool:
         if ring.arena.u64(
             ring.file_offset(position) + EVENT_HEADER_BYTES + _TIMESTAMP_OFFSET
         ) == get_u64(p, _TIMESTAMP_OFFSET):
-            earlier = ring.read_body(position)
+            earlier = ring.read_event_body(position)
             if _have_same_parties(body, earlier) and _have_same_text(
                 body, earlier, _CALL_ID_TEXT_INDEX
             ):
                 return False
         position = ring.previous_event_in_hash_chain(position, bucket)
     has_gateways = _text_offset(p, _GATEWAYS_TEXT_INDEX + 1) > _text_offset(p, _GATEWAYS_TEXT_INDEX)
-    append_event(ring, body, GATEWAY_CALLS_CATEGORY if has_gateways else 0)
+    append_and_index_history_event(ring, body, GATEWAY_CALLS_CATEGORY if has_gateways else 0)
     return True
 
 
@@ -200,7 +200,7 @@ def find_similar_recent_events(
     for _ in range(search_depth):
         if not ring.has_event(position):
             break
-        earlier = ring.read_body(position)
+        earlier = ring.read_event_body(position)
         if _have_same_parties(encoded_event, earlier):
             is_repeat = (
                 get_u16(earlier, _STATUS_CODE_OFFSET)
@@ -232,7 +232,7 @@ def _have_same_text(body: bytes, other_body: bytes, field_index: int) -> bool:
     return ranges_equal(p, _text_offset(p, field_index), q, offset, size)
 
 
-def append_event(ring: EventRing, body: bytes, category: int) -> None:
+def append_and_index_history_event(ring: EventRing, encoded_event: bytes, category: int) -> None:
     """Append an encoded event to the history and add it to the search indexes.
 
     The event is indexed by user, other party, source host and Call-ID. If a user's transfer created
@@ -241,7 +241,7 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
     Unless `category` is 0, the event is then linked into the list of events of that category. After
     a crash between the two steps, the event is stored but missing from that list.
     """
-    p = body
+    p = encoded_event
     has_transferor_aor = (
         find_byte(
             p,
@@ -258,7 +258,7 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
     )
     user_bucket = _search_bucket_for_text_field(p, _USER_TEXT_INDEX)
     ring.append(
-        body,
+        encoded_event,
         user_bucket,
         _search_bucket_for_text_field(p, _CALLEE_TEXT_INDEX),
         source,
@@ -280,7 +280,7 @@ def _search_bucket_for_text_field(event: bytes, field_index: int) -> int:
     The text is normalized as in `normalize_search_term`.
     """
     offset, end = _text_offset(event, field_index), _text_offset(event, field_index + 1)
-    return search_index_bucket_of_bytes(
+    return hash_byte_range_to_bucket(
         event, offset + 1 if offset < end and event[offset] == _PLUS_SIGN else offset, end
     )
 
@@ -299,6 +299,6 @@ def _search_bucket_for_source_host(event: bytes) -> int:
     end = colon if colon > offset else end
     if offset < end and event[offset] == _LEFT_SQUARE_BRACKET:
         offset += 1
-    return search_index_bucket_of_bytes(
+    return hash_byte_range_to_bucket(
         event, offset, end - 1 if offset < end and event[end - 1] == _RIGHT_SQUARE_BRACKET else end
     )

@@ -21,7 +21,7 @@ cdef class InterProcessQueue:
     cdef bint is_lock_stuck
 
     @cython.locals(total_bytes="size_t", is_queued="bint")
-    cpdef bint push(self, uint16_t listener, bytes sockaddr, uint64_t received_ns,
+    cpdef bint push(self, uint16_t listener_id, bytes source_sockaddr, uint64_t received_at_ns,
                     bytes data) except -1
     cdef bint _lock(self) except -1
     @cython.locals(
@@ -43,10 +43,10 @@ cdef class InterProcessQueue:
     cpdef bytes peek(self)
     @cython.locals(lock_result=int, offset=size_t)
     cdef uint64_t _rewind_empty_ring(self, uint64_t tail) except? 0
-    cpdef int consume_peeked(self) except -1
+    cpdef int remove_peeked_message(self) except -1
     @cython.locals(request_id=uint32_t)
     cpdef bint request_wakeup(self) except -1
     cpdef int cancel_wakeup_request(self) except -1
     @cython.locals(request_id=uint32_t)
     cpdef uint32_t pending_wakeup_id(self) except? 0
-    cpdef mark_reader_as_woken(self, uint32_t request_id)
+    cpdef mark_reader_as_woken(self, uint32_t wakeup_id)

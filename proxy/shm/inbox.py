@@ -95,7 +95,7 @@ class InterProcessQueue:
     @staticmethod
     def from_shared_memory(arena: Arena) -> InterProcessQueue:
         """Attach to the inbox in an existing shared memory mapping, without modifying it."""
-        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
             arena, header.sizes_and_offsets[0] + _RING_DATA_OFFSET != arena.size
         )
@@ -110,20 +110,25 @@ class InterProcessQueue:
         """Discard all queued messages. The inbox must have no consumer."""
         self.arena.put_u64(_READ_POSITION_OFFSET, self.arena.u64(_WRITE_POSITION_OFFSET))
 
-    def push(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
+    def push(
+        self, listener_id: int, source_sockaddr: bytes, received_at_ns: int, data: bytes
+    ) -> bool:
         """Append a message to the inbox; return False if it is full or its lock timed out.
 
-        Afterwards, wake the reading process with `workers.system.wakeups.wake_inbox_owner`.
+        Afterwards, wake the reading process with
+        `workers.system.wakeups.wake_process_reading_inbox`.
 
-        `data` is the message. For a received SIP message, `listener` is the ID of the listener,
-        `sockaddr` the source address and `received_ns` the wall-clock time of arrival (0 if not
-        recorded).
+        `data` is the message. For a received SIP message, `listener_id` is the ID of the listener,
+        `source_sockaddr` the source address and `received_at_ns` the wall-clock time of arrival (0
+        if not recorded).
         """
-        total_bytes = (_MESSAGE_HEADER_BYTES + len(sockaddr) + len(data) + 7) & ~7
+        total_bytes = (_MESSAGE_HEADER_BYTES + len(source_sockaddr) + len(data) + 7) & ~7
         if not self._lock():
             return False
         try:
-            is_queued = self._append(total_bytes, listener, sockaddr, received_ns, data)
+            is_queued = self._append(
+                total_bytes, listener_id, source_sockaddr, received_at_ns, data
+            )
         finally:
             self.arena.unlock(_LOCK_OFFSET)
         # The owner stores its flag and then reads the head. We stored the head and will read the
@@ -198,13 +203,14 @@ class InterProcessQueue:
         `last_read_received_ns`.
         """
         data = self.peek()
-        self.consume_peeked()
+        self.remove_peeked_message()
         return data
 
     def peek(self) -> bytes | None:
         """Return the next message without removing it, or None if the inbox is empty.
 
-        The message stays queued until `consume_peeked`, so it is read again if the reader crashes.
+        The message stays queued until `remove_peeked_message`, so it is read again if the reader
+        crashes.
         """
         head = self.arena.u64(_WRITE_POSITION_OFFSET)
         tail = self.arena.u64(_READ_POSITION_OFFSET)
@@ -259,7 +265,7 @@ class InterProcessQueue:
         self.arena.unlock(_LOCK_OFFSET)
         return tail
 
-    def consume_peeked(self) -> int:
+    def remove_peeked_message(self) -> int:
         """Remove the message that `peek` returned."""
         self.arena.put_u64(_READ_POSITION_OFFSET, self.read_position_after_peek)
         return 0
@@ -295,14 +301,14 @@ class InterProcessQueue:
         request_id = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
         return request_id if request_id & 1 else 0
 
-    def mark_reader_as_woken(self, request_id: int) -> None:
+    def mark_reader_as_woken(self, wakeup_id: int) -> None:
         """Record that the inbox's owner has been woken, so that other senders do not wake it again.
 
-        `request_id` is the ID from `pending_wakeup_id`; a newer request is not affected. Call this
+        `wakeup_id` is the ID from `pending_wakeup_id`; a newer request is not affected. Call this
         after sending the wake-up, not before, because the sending process may crash in between.
         """
         self.arena.compare_swap_u32(
-            _WAKEUP_REQUEST_OFFSET, request_id, (request_id + 1) & _CLEAR_LOW_BIT_MASK
+            _WAKEUP_REQUEST_OFFSET, wakeup_id, (wakeup_id + 1) & _CLEAR_LOW_BIT_MASK
         )
 
     @property

@@ -227,7 +227,9 @@ def write_file_header(
     )
 
 
-def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
+def read_shared_file_header(
+    arena: Arena, expected_file_kind: bytes, expected_record_layout: str
+) -> FileHeader:
     """Validate and return a file's header; raise ShmError with the reason if it is unusable."""
     path = arena.path
     if arena.size < HEADER_BYTES or arena.copy(0, 8) != _FILE_MAGIC:
@@ -240,9 +242,9 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
         0, _HEADER_CHECKSUM_OFFSET, _HEADER_VERSION
     ):
         raise ShmError(f"{path} has a damaged header: its checksum is wrong")
-    if arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0") != kind:
-        raise ShmError(f"{path} is not a {kind.decode()} file")
-    if arena.u64(_LAYOUT_HASH_OFFSET) != hash64(layout.encode(), _HEADER_VERSION):
+    if arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0") != expected_file_kind:
+        raise ShmError(f"{path} is not a {expected_file_kind.decode()} file")
+    if arena.u64(_LAYOUT_HASH_OFFSET) != hash64(expected_record_layout.encode(), _HEADER_VERSION):
         raise ShmError(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE_OFFSET) != arena.size:
         raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE_OFFSET)}")
@@ -259,13 +261,14 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
     )
 
 
-def raise_if_file_header_invalid(arena: Arena, is_mismatch: bool) -> None:
-    """Raise ShmError, saying that the file's header is inconsistent, if `is_mismatch` is True.
+def raise_if_file_header_invalid(arena: Arena, is_header_invalid: bool) -> None:
+    """Raise ShmError, saying that the file's header is inconsistent, if `is_header_invalid` is
+    True.
 
     This function compares nothing itself. The calling code checks the header against the file or
     against this program's layout, and passes the result.
     """
-    if is_mismatch:
+    if is_header_invalid:
         raise ShmError(f"{arena.path} has an inconsistent header")
 
 

@@ -40,7 +40,7 @@ class NamedSharedIntegers:
         """Attach to the named integers in an existing shared memory mapping, without modifying
         it.
         """
-        capacity = layout.read_header(
+        capacity = layout.read_shared_file_header(
             arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
         ).sizes_and_offsets[0]
         layout.raise_if_file_header_invalid(

@@ -21,9 +21,10 @@ cdef class NonceTable:
     cdef readonly uint64_t table_created_at_ms
 
     @cython.locals(bucket_offset="size_t")
-    cpdef int record_use(self, uint64_t serial, uint64_t issued_ms, uint32_t nc,
-        uint64_t request_hash,
-                  uint64_t now_s) except -1
+    cpdef int check_and_record_nonce_count(
+        self, uint64_t nonce_serial, uint64_t issued_at_ms, uint32_t nonce_count,
+        uint64_t request_hash, uint64_t now_s
+    ) except -1
     cdef size_t _bucket_offset_for_serial(self, uint64_t serial) except 0
     cdef int _lock_bucket(self, size_t bucket_offset) except -1
     @cython.locals(offset="size_t", _="int")

@@ -126,7 +126,7 @@ class NonceTable:
     @staticmethod
     def from_shared_memory(arena: Arena) -> NonceTable:
         """Return the nonce table in an existing mapping, without modifying it."""
-        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         bucket_count = header.sizes_and_offsets[0]
         layout.raise_if_file_header_invalid(
             arena,
@@ -136,30 +136,32 @@ class NonceTable:
         )
         return NonceTable(arena, bucket_count, header.sizes_and_offsets[1])
 
-    def record_use(
-        self, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
+    def check_and_record_nonce_count(
+        self, nonce_serial: int, issued_at_ms: int, nonce_count: int, request_hash: int, now_s: int
     ) -> int:
-        """Record that a request has used a nonce with the nonce count `nc`, to detect replays.
+        """Record that a request has used a nonce with this nonce count, to detect
+        replays.
 
         Return `NONCE_ACCEPTED` on success, or `NONCE_ACCEPTED_WITH_EVICTION` if success required
         evicting another nonce. `NONCE_REPLAYED` means that this count was used before.
         `NONCE_TOO_OLD` means that the nonce is too old for the table to tell, so the phone needs a
         new one. A retransmission, recognised by `request_hash`, is accepted for 64*T1.
         """
-        if issued_ms < self.table_created_at_ms and issued_ms < self._clamp_table_creation_time_ms(
-            now_s
+        if (
+            issued_at_ms < self.table_created_at_ms
+            and issued_at_ms < self._clamp_table_creation_time_ms(now_s)
         ):
             return _NONCE_TOO_OLD
-        bucket_offset = self._bucket_offset_for_serial(serial)
+        bucket_offset = self._bucket_offset_for_serial(nonce_serial)
         self._lock_bucket(bucket_offset)
         try:
             verdict = self._record_use_locked(
-                bucket_offset, serial, issued_ms, nc, request_hash, now_s
+                bucket_offset, nonce_serial, issued_at_ms, nonce_count, request_hash, now_s
             )
             if verdict == _NONCE_TOO_OLD:
                 self._drop_future_dated_nonces(bucket_offset, now_s)
                 return self._record_use_locked(
-                    bucket_offset, serial, issued_ms, nc, request_hash, now_s
+                    bucket_offset, nonce_serial, issued_at_ms, nonce_count, request_hash, now_s
                 )
             return verdict
         finally:

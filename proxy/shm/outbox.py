@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Self
 
 from proxy.shm import layout
 from proxy.shm.event_file import EventRingFile
-from proxy.shm.event_ring import EventRing, search_index_bucket
+from proxy.shm.event_ring import EventRing, hash_search_term_to_bucket
 
 EVENT_ID_BYTES: Final = 32
 # maintained by the ring
@@ -94,11 +94,11 @@ class EventOutbox(EventRingFile):
 
         `text` is the event's content.
         """
-        ring, bucket = self.ring_buffer, search_index_bucket(event_id)
+        ring, bucket = self.ring_buffer, hash_search_term_to_bucket(event_id)
         position = ring.newest_position_in_bucket(bucket)
         while ring.has_event(position):
             if (
-                ring.read_body(position)[
+                ring.read_event_body(position)[
                     _SEQUENCE_NUMBER_BYTES : _SEQUENCE_NUMBER_BYTES + EVENT_ID_BYTES
                 ]
                 == event_id
@@ -108,17 +108,17 @@ class EventOutbox(EventRingFile):
         self._append(UndeliveredEvent(self.newest_sequence_number + 1, event_id, text))
         return True
 
-    def copy_from(self, old_file: Self) -> None:
+    def copy_events_from(self, old_history: Self) -> None:
         """Copy the pending events and the delivery state from the outbox that this one replaces."""
         self.newest_sequence_number = self.last_delivered_sequence = (
-            old_file.last_delivered_sequence
+            old_history.last_delivered_sequence
         )
-        self.queueing_watermark_ms = old_file.queueing_watermark_ms
-        for event in old_file.pending_events(old_file.newest_sequence_number):
+        self.queueing_watermark_ms = old_history.queueing_watermark_ms
+        for event in old_history.pending_events(old_history.newest_sequence_number):
             self._append(event)
 
     def _append(self, event: UndeliveredEvent) -> None:
-        bucket = search_index_bucket(event.id)
+        bucket = hash_search_term_to_bucket(event.id)
         body = (
             event.sequence_number.to_bytes(_SEQUENCE_NUMBER_BYTES, "little") + event.id + event.text
         )
@@ -164,7 +164,7 @@ class EventOutbox(EventRingFile):
         Iteration stops early if the writing process overwrites the event that is being read.
         """
         ring = self.ring_buffer
-        while position and (body := ring.read_body(position)):
+        while position and (body := ring.read_event_body(position)):
             number = int.from_bytes(body[:_SEQUENCE_NUMBER_BYTES], "little")
             text_at = _SEQUENCE_NUMBER_BYTES + EVENT_ID_BYTES
             yield (

@@ -31,15 +31,19 @@ class PeriodicTaskCoordinator:
         for offset in task_states.integer_offsets():  # end the runs of this row's previous process
             self._release_task_if_owned(offset)
 
-    def try_begin_run(
-        self, name: bytes, interval_ms: int, now_ms: int, is_process_alive: Callable[[int], bool]
+    def try_begin_task_run(
+        self,
+        task_name: bytes,
+        interval_ms: int,
+        now_ms: int,
+        is_process_alive: Callable[[int], bool],
     ) -> bool:
         """Try to start a run of a periodic policy task in this process.
 
         Return True if this process should run it now. That requires that `interval_ms` has passed
         since the last run started and that no live process is still running it.
         """
-        offset = self._task_states.find_or_allocate_integer(name)
+        offset = self._task_states.find_or_allocate_integer(task_name)
         state = self._shared_memory.u64(offset)
         runner = state & _TASK_OWNER_BITS_MASK
         if state and (

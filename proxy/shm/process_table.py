@@ -151,7 +151,7 @@ class ProcessTable:
         """Attach to the process table in an existing shared memory mapping, without modifying
         it.
         """
-        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         table = ProcessTable(arena, header.sizes_and_offsets[0], header.sizes_and_offsets[1])
         layout.raise_if_file_header_invalid(
             arena,

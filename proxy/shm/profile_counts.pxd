@@ -9,7 +9,7 @@ cdef size_t _DIALOG_COUNT_OFFSET
 
 
 @cython.final
-cdef class ProfileCountTracker:
+cdef class DialogProfileCountChangeDetector:
     cdef readonly DialogProfileTable profile_table
     cdef readonly bytearray previous_dialog_counts
     cdef readonly dict profile_key_by_entry_index

@@ -50,7 +50,7 @@ _PROFILE_ENTRY_GENERATION_OFFSET = ENTRY_REUSE_COUNT_OFFSET
 _DIALOG_COUNT_OFFSET = DIALOG_COUNT_OFFSET
 
 
-class ProfileCountTracker:
+class DialogProfileCountChangeDetector:
     """Detector of changes in this node's dialog profile counts, which are sent to peer nodes.
 
     It remembers how many dialogs each profile value had when `changed_dialog_counts` last ran.

@@ -61,7 +61,7 @@ cdef class DialogProfileTable:
     @cython.locals(entry_index=uint32_t, end=uint32_t, offset=size_t)
     cpdef uint32_t free_empty_entries(self, uint32_t cursor, uint32_t limit, uint64_t now) except? 1
     @cython.locals(offset=size_t, owner=uint32_t, entry_index=uint32_t, stripe_offset=size_t)
-    cpdef bint reclaim_slot_leaked_by_crash(self, uint32_t member) except -1
+    cpdef bint reclaim_slot_leaked_by_crash(self, uint32_t member_slot_index) except -1
     @cython.locals(hash32=uint32_t, stripe_offset=size_t)
     cpdef bint _lock_and_free_entry_if_empty(self, uint32_t entry_index, uint64_t now) except -1
     cpdef uint32_t hash_profile_key(self, bytes key) except 0

@@ -55,7 +55,7 @@ _MAX_PROBES_FOR_PROFILE_ENTRY = 256  # slots probed for a profile entry, startin
 _MAX_PROBES_FOR_MEMBER_SLOT = 128
 _MAX_SLOTS_SCANNED_PER_RESULT = 50  # slots that `scan_members` scans per requested member
 _NO_PROFILE_ENTRY = -1
-# Exported for `ProfileCountTracker`, which scans all profile entries.
+# Exported for `DialogProfileCountChangeDetector`, which scans all profile entries.
 KEY_HASH_ARRAY_OFFSET = _KEY_HASH_ARRAY_OFFSET
 PROFILE_ENTRY_BYTES = _PROFILE_ENTRY_BYTES
 ENTRY_REUSE_COUNT_OFFSET = _ENTRY_REUSE_COUNT_OFFSET
@@ -117,7 +117,7 @@ class DialogProfileTable:
         """Attach to the dialog profile table in an existing shared memory mapping, without
         modifying it.
         """
-        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         groups, members = header.sizes_and_offsets[:2]
         layout.raise_if_file_header_invalid(
             arena,
@@ -372,12 +372,12 @@ class DialogProfileTable:
             ):
                 self.arena.unlock(self._lock_stripe(stripe))
 
-    def reclaim_slot_leaked_by_crash(self, member: int) -> bool:
+    def reclaim_slot_leaked_by_crash(self, member_slot_index: int) -> bool:
         """Free a profile membership slot that a crashed process reserved but never filled.
 
         Return True if the slot was freed.
         """
-        offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
+        offset = self.member_slots_offset + member_slot_index * _MEMBER_SLOT_BYTES
         owner = self.arena.u32(offset + _PROFILE_NUMBER_OF_MEMBER_OFFSET)
         if owner & _MEMBER_SLOT_BEING_FILLED_BIT == 0:
             return False

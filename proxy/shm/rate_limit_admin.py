@@ -106,7 +106,7 @@ def dump_rate_limiter(
     rate_limiters: RateLimitTable, name: bytes, now_ms: int
 ) -> RateLimiterDetails | None:
     """Return the full state of the named rate limit pipe, or None if it does not exist."""
-    entry = rate_limiters.find_pipe_offset(name)
+    entry = rate_limiters.find_limiter_offset(name)
     if not entry:
         return None
     pipe = _read_pipe_snapshot(rate_limiters, entry, now_ms)
@@ -136,7 +136,7 @@ def reset_rate_limiter(rate_limiters: RateLimitTable, name: bytes) -> bool:
 
     The counts that peer nodes have reported are kept. Return False if there is no such pipe.
     """
-    entry = rate_limiters.find_pipe_offset(name)
+    entry = rate_limiters.find_limiter_offset(name)
     if not entry:
         return False
     for offset in range(
@@ -190,7 +190,7 @@ def set_pid_controller_gains(rate_limiters: RateLimitTable, gains: PidGains) -> 
 
 def set_drop_rate(rate_limiters: RateLimitTable, name: bytes, drop_rate: int) -> None:
     """Set the fraction of requests that a FEEDBACK pipe rejects, in hundredths of a percent."""
-    entry = rate_limiters.find_pipe_offset(name)
+    entry = rate_limiters.find_limiter_offset(name)
     if entry:
         rate_limiters.arena.put_u32(entry + rate_limit_layout.DROP_RATE_OFFSET, drop_rate)
 
@@ -240,7 +240,7 @@ def store_peer_request_count(
     does not exist locally, already has counts from eight other peers, or has a count from a newer
     process run (incarnation) of that peer. Only the clusterer may call this.
     """
-    entry = rate_limiters.find_pipe_offset(name)
+    entry = rate_limiters.find_limiter_offset(name)
     if not entry:
         return False
     slot = _find_peer_slot(rate_limiters, entry, node, now_ms)

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
-from proxy.limits.rates cimport sliding_window_count, is_sampled
+from proxy.limits.rates cimport sliding_window_count, is_in_sampled_fraction
 from proxy.shm.arena cimport Arena, hash64
 
 cdef uint32_t _TAILDROP_ALGORITHM, _RED_ALGORITHM, _SLIDING_WINDOW_ALGORITHM
@@ -45,7 +45,7 @@ cdef class RateLimitTable:
     cpdef int check_request(self, bytes name, uint64_t limit, uint32_t algorithm,
                     uint64_t now_ms) except -1
     @cython.locals(allowed="uint64_t")
-    cpdef uint64_t scale_limit_to_interval(self, uint64_t limit) noexcept
+    cpdef uint64_t requests_allowed_per_interval(self, uint64_t limit) noexcept
     @cython.locals(epoch="uint64_t", counter_offset="size_t")
     cdef int _check_sliding_window(self, size_t offset, uint64_t limit, uint32_t algorithm,
                           uint64_t now_ms) except -1
@@ -82,7 +82,7 @@ cdef class RateLimitTable:
     cdef int _update_limit_and_last_use(self, size_t offset, uint64_t limit, uint32_t algorithm,
         uint64_t now_ms) except -1
     @cython.locals(tag="int64_t")
-    cpdef size_t find_pipe_offset(self, bytes name) except? 0
+    cpdef size_t find_limiter_offset(self, bytes name) except? 0
     @cython.locals(
         name_hash="uint64_t", mask="size_t", index="size_t", _="size_t", index_entry="uint64_t",
         offset="size_t",

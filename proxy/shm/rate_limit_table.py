@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from proxy.errors import LockTimeout
 from proxy.limits import algorithms, bounds
-from proxy.limits.rates import is_sampled, sliding_window_count
+from proxy.limits.rates import is_in_sampled_fraction, sliding_window_count
 from proxy.shm import layout, rate_limit_layout
 from proxy.shm.arena import Arena, hash64
 from proxy.shm.rate_limit_index import RateLimitHashIndex
@@ -116,7 +116,7 @@ class RateLimitTable:
         """Attach to the rate limit table in an existing shared memory mapping, without modifying
         it.
         """
-        header = layout.read_header(
+        header = layout.read_shared_file_header(
             arena, rate_limit_layout.FILE_TYPE_TAG, rate_limit_layout.FILE_LAYOUT_DESCRIPTION
         )
         geometry = header.sizes_and_offsets
@@ -138,7 +138,7 @@ class RateLimitTable:
         Return `REQUEST_ADMITTED` if the request is within the limit and `REQUEST_REJECTED` if not.
         `PIPE_TABLE_FULL` means that the pipe could not be created.
         """
-        offset = self.find_pipe_offset(name)
+        offset = self.find_limiter_offset(name)
         if offset == 0:
             offset = self.find_or_create_limiter(name, limit, algorithm, now_ms)
             if offset == 0:
@@ -151,13 +151,13 @@ class RateLimitTable:
         if algorithm == _TAILDROP_ALGORITHM:
             return self._check_taildrop(
                 offset,
-                self._remaining_quota(offset, self.scale_limit_to_interval(limit), now_ms),
+                self._remaining_quota(offset, self.requests_allowed_per_interval(limit), now_ms),
                 now_ms,
             )
         if algorithm == _RED_ALGORITHM:
             return self._check_red(
                 offset,
-                self._remaining_quota(offset, self.scale_limit_to_interval(limit), now_ms),
+                self._remaining_quota(offset, self.requests_allowed_per_interval(limit), now_ms),
                 now_ms,
             )
         if self._has_fresh_load_sample(now_ms):
@@ -171,7 +171,7 @@ class RateLimitTable:
         )
         return REQUEST_ADMITTED
 
-    def scale_limit_to_interval(self, limit: int) -> int:
+    def requests_allowed_per_interval(self, limit: int) -> int:
         """Return the number of requests that a rate limit allows in one counting interval, whose
         length is the setting `timer_interval`.
 
@@ -245,7 +245,7 @@ class RateLimitTable:
             offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms
         )
         offered = self._sliding_window_count(offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms)
-        if offered > limit and not is_sampled(request_number, limit, offered):
+        if offered > limit and not is_in_sampled_fraction(request_number, limit, offered):
             return REQUEST_REJECTED
         return self._check_taildrop(offset, limit, now_ms)
 
@@ -253,7 +253,9 @@ class RateLimitTable:
         request_number = self._increment_interval_counter(
             offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._counting_interval_ms
         )
-        return is_sampled(request_number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000)
+        return is_in_sampled_fraction(
+            request_number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000
+        )
 
     def _has_fresh_load_sample(self, now_ms: int) -> bool:
         sampled_at = self.arena.u64(_LOAD_SAMPLE_TIME_OFFSET)
@@ -380,7 +382,7 @@ class RateLimitTable:
 
     # -- lookup, creation and removal ---------------------------------------------------------
 
-    def find_pipe_offset(self, name: bytes) -> int:
+    def find_limiter_offset(self, name: bytes) -> int:
         """Return the offset of a rate limit pipe's entry, or 0 if it does not exist. Takes no
         lock.
         """
@@ -427,7 +429,7 @@ class RateLimitTable:
         if not self._lock():
             return 0
         try:
-            offset = self.find_pipe_offset(name)
+            offset = self.find_limiter_offset(name)
             if offset == 0:
                 entry_index = self._find_free_entry(now_ms)
                 if entry_index >= 0:

@@ -49,7 +49,7 @@ def reclaim_leaked_slots(table: SharedHashTable, max_scanned_slots: int = 1000) 
         pages_checked += 1
         size_class = slabs.page_size_class(page)
         if size_class >= 0:
-            size = slabs.class_slot_size(size_class)
+            size = slabs.slot_bytes_for_size_class(size_class)
             offset = slabs.pages_offset + page * _PAGE_BYTES
             end = offset + _PAGE_BYTES
             while offset + size <= end:
@@ -117,7 +117,7 @@ def _free_if_leaked(table: SharedHashTable, offset: int) -> bool:
 
 
 def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
-    slot_offset = table.slabs.follow_slot_pointer(table.bucket_head_offset(hash32))
+    slot_offset = table.slabs.read_slot_pointer(table.bucket_head_offset(hash32))
     steps = 0
     while (
         slot_offset != 0
@@ -125,7 +125,7 @@ def _is_in_hash_chain(table: SharedHashTable, offset: int, hash32: int) -> bool:
         and steps < _MAX_CHAIN_LENGTH
         and table.slabs.slot_size_at_offset(slot_offset)
     ):
-        slot_offset = table.slabs.follow_slot_pointer(slot_offset + _SLOT_NEXT_LINK_OFFSET)
+        slot_offset = table.slabs.read_slot_pointer(slot_offset + _SLOT_NEXT_LINK_OFFSET)
         steps += 1
     return slot_offset == offset
 
@@ -155,7 +155,7 @@ def check_table_file(path: str) -> TableCheckReport:
         arena.lock_wait_ns = _LOCK_WAIT_DURING_CHECK_NS
         in_use = True
     kind = arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0")
-    header = layout.read_header(
+    header = layout.read_shared_file_header(
         arena,
         kind if kind in _HASH_TABLE_FILE_KINDS else _HASH_TABLE_FILE_KINDS[0],
         layout.TABLE_LAYOUT_DESCRIPTION,
@@ -234,7 +234,7 @@ def _check_hash_chain(
     gauge_sum = 0
     steps = 0
     keys = set()
-    offset = table.slabs.follow_slot_pointer(table.bucket_head_offset(bucket))
+    offset = table.slabs.read_slot_pointer(table.bucket_head_offset(bucket))
     while offset != 0:
         if not table.is_valid_record(offset, bucket):
             errors.append(f"bucket {bucket}: the record at {offset} is damaged")
@@ -251,7 +251,7 @@ def _check_hash_chain(
         keys.add(key)
         records += 1
         gauge_sum += table.arena.u32(offset + _SLOT_STATISTICS_VALUE_OFFSET)
-        offset = table.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
+        offset = table.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
     return records, gauge_sum
 
 
@@ -262,13 +262,13 @@ def _check_free_lists(
     arena = table.arena
     free = 0
     for size_class in range(_SIZE_CLASS_COUNT):
-        size = slabs.class_slot_size(size_class)
+        size = slabs.slot_bytes_for_size_class(size_class)
         for free_list in range(_FREE_LISTS_PER_SIZE_CLASS):
             lock_at = slabs.free_list_lock_offset(size_class, free_list)
             if take_locks:
                 slabs.acquire_free_list_lock(size_class, free_list)
             try:
-                offset = slabs.follow_slot_pointer(lock_at + _LOCK_BYTES)
+                offset = slabs.read_slot_pointer(lock_at + _LOCK_BYTES)
                 while offset != 0:
                     if (
                         slabs.slot_size_at_offset(offset) != size
@@ -281,7 +281,7 @@ def _check_free_lists(
                         break
                     slot_marks[offset >> 5] = 2
                     free += 1
-                    offset = slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
+                    offset = slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
             finally:
                 if take_locks:
                     arena.unlock(lock_at)
@@ -304,7 +304,7 @@ def _count_leaked_slots(
         size_class = slabs.page_size_class(page)
         if size_class < 0:
             continue
-        size = slabs.class_slot_size(size_class)
+        size = slabs.slot_bytes_for_size_class(size_class)
         offset = slabs.pages_offset + page * _PAGE_BYTES
         end = offset + _PAGE_BYTES
         while offset + size <= end:

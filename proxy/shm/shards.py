@@ -41,7 +41,7 @@ class CallIdToWorkerMap:
         """Attach to the Call-ID-to-worker table in an existing shared memory mapping, without
         modifying it.
         """
-        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
             arena,
             header.sizes_and_offsets[0] != SHARD_COUNT

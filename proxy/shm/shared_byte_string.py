@@ -47,7 +47,9 @@ class SharedByteString:
         """Attach to the byte string in an existing shared memory mapping, without modifying it."""
         layout.raise_if_file_header_invalid(
             arena,
-            layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION).sizes_and_offsets[0]
+            layout.read_shared_file_header(
+                arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION
+            ).sizes_and_offsets[0]
             != arena.size,
         )
         return SharedByteString(arena)

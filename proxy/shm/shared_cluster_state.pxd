@@ -18,11 +18,15 @@ cdef class SharedClusterState:
     cdef readonly dict offset_by_cluster_id
 
     cpdef bint is_sharing_tag_active_here(self, bytes tag) except *
-    cpdef bint is_this_node_responsible(self, bytes sharing_tag, uint64_t owner_node) except *
+    cpdef bint is_this_node_responsible_for_record(
+        self, bytes sharing_tag, uint64_t owner_node_id
+    ) except *
     cpdef bint has_sharing_tag(self, bytes tag) except *
     cpdef uint64_t version_of_sharing_tag(self, bytes tag) except? 0
     @cython.locals(state="uint64_t")
-    cpdef int set_sharing_tag_state(self, bytes tag, uint64_t epoch, bint active) except -1
+    cpdef int set_sharing_tag_state(
+        self, bytes tag, uint64_t state_version, bint is_active
+    ) except -1
     cpdef uint64_t sharing_tag_change_count(self) except? 0
     @cython.locals(local_node="uint64_t", grace_s="uint64_t")
     cpdef tuple expiry_cutoffs(self, bytes sharing_tag=*)
@@ -32,6 +36,6 @@ cdef class SharedClusterState:
     ) except -1
     cpdef bint is_synced(self, uint64_t cluster) except *
     @cython.locals(state="uint64_t")
-    cpdef int set_synced(self, uint64_t cluster, bint synced) except -1
+    cpdef int set_node_in_sync_with_cluster(self, uint64_t cluster_id, bint is_in_sync) except -1
     cpdef uint64_t clusterer_instance_id(self) except? 0
     cpdef int set_clusterer_instance_id(self, uint64_t instance_id) except -1

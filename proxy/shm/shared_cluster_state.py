@@ -111,7 +111,7 @@ class SharedClusterState:
         """Attach to the cluster state in an existing shared memory mapping, without modifying
         it.
         """
-        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
             arena,
             header.sizes_and_offsets[:2] != (_MAX_SHARING_TAGS, _MAX_CLUSTERS)
@@ -128,16 +128,16 @@ class SharedClusterState:
             return False
         return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
 
-    def is_this_node_responsible(self, sharing_tag: bytes, owner_node: int) -> bool:
+    def is_this_node_responsible_for_record(self, sharing_tag: bytes, owner_node_id: int) -> bool:
         """Return True if this node, rather than a peer, must act on a replicated record.
 
         An example is sending NAT keepalives for a binding. If the record's sharing tag is
         configured here, the node that is active for that tag is responsible. Otherwise the node
-        with the ID `owner_node` is.
+        with the ID `owner_node_id` is.
         """
         offset = self.offset_by_sharing_tag.get(sharing_tag)
         if offset is None:
-            return owner_node == self.local_node_id
+            return owner_node_id == self.local_node_id
         return self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0
 
     def has_sharing_tag(self, tag: bytes) -> bool:
@@ -152,13 +152,13 @@ class SharedClusterState:
         offset = self.offset_by_sharing_tag.get(tag)
         return 0 if offset is None else self.arena.u64(offset) & _SHARING_TAG_STATE_VERSION_MASK
 
-    def set_sharing_tag_state(self, tag: bytes, epoch: int, active: bool) -> None:
+    def set_sharing_tag_state(self, tag: bytes, state_version: int, is_active: bool) -> None:
         """Set a sharing tag to active or backup. Only the clusterer may call this."""
         offset = self.offset_by_sharing_tag.get(tag)
-        if offset is None or epoch > _SHARING_TAG_STATE_VERSION_MASK:
-            raise ShmError(f"there is no sharing tag {tag!r} with an epoch of {epoch}")
-        state = epoch
-        if active:
+        if offset is None or state_version > _SHARING_TAG_STATE_VERSION_MASK:
+            raise ShmError(f"there is no sharing tag {tag!r} with an epoch of {state_version}")
+        state = state_version
+        if is_active:
             state |= _SHARING_TAG_ACTIVE_BIT
         self.arena.put_u64(offset, state)
         self.arena.add_u64(_SHARING_TAG_CHANGE_COUNT_OFFSET, 1)
@@ -218,13 +218,13 @@ class SharedClusterState:
         offset = self.offset_by_cluster_id.get(cluster)
         return offset is not None and self.arena.u64(offset) & _CLUSTER_SYNCED_BIT != 0
 
-    def set_synced(self, cluster: int, synced: bool) -> None:
+    def set_node_in_sync_with_cluster(self, cluster_id: int, is_in_sync: bool) -> None:
         """Publish whether this node is in sync with a cluster. Only the clusterer may call this."""
-        offset = self.offset_by_cluster_id.get(cluster)
+        offset = self.offset_by_cluster_id.get(cluster_id)
         if offset is None:
-            raise ShmError(f"there is no cluster {cluster}")
-        state = cluster
-        if synced:
+            raise ShmError(f"there is no cluster {cluster_id}")
+        state = cluster_id
+        if is_in_sync:
             state |= _CLUSTER_SYNCED_BIT
         self.arena.put_u64(offset, state)
 

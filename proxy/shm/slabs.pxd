@@ -28,14 +28,14 @@ cdef class SlabAllocator:
     cdef public int preferred_free_list
 
     @cython.locals(size="size_t")
-    cpdef size_t class_slot_size(self, int size_class)
+    cpdef size_t slot_bytes_for_size_class(self, int size_class)
 
     @cython.locals(entry="uint32_t", size_class="int", free_list="int")
     cpdef int page_size_class(self, size_t page) except -2
     @cython.locals(page="size_t", size="size_t", offset="size_t", size_class="int")
     cpdef size_t slot_size_at_offset(self, size_t position) except? 0
     @cython.locals(offset="size_t")
-    cpdef size_t follow_slot_pointer(self, size_t pointer_offset) except? 1
+    cpdef size_t read_slot_pointer(self, size_t pointer_offset) except? 1
     @cython.locals(size_units="size_t", size_class="int", alloc_flags="int", offset="size_t")
     cpdef size_t allocate_slot(self, size_t size, uint32_t hash32,
         size_t replaced_slot_size) except 0

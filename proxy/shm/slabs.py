@@ -121,7 +121,7 @@ class SlabAllocator:
             return -1
         return size_class if entry == _encode_page_table_entry(size_class, free_list) else -1
 
-    def class_slot_size(self, size_class: int) -> int:
+    def slot_bytes_for_size_class(self, size_class: int) -> int:
         """Return the size in bytes of the slots of a size class. The result equals
         `SLOT_SIZES[size_class]`.
         """
@@ -138,13 +138,13 @@ class SlabAllocator:
         size_class = self.page_size_class(page)
         if size_class < 0:
             return 0
-        size = self.class_slot_size(size_class)
+        size = self.slot_bytes_for_size_class(size_class)
         offset = (position - self.pages_offset) % _PAGE_BYTES
         if offset % size != 0 or offset + size > _PAGE_BYTES:
             return 0
         return size
 
-    def follow_slot_pointer(self, pointer_offset: int) -> int:
+    def read_slot_pointer(self, pointer_offset: int) -> int:
         """Read the link to a slot that is stored at `pointer_offset`; return the slot's offset, or
         0 if none.
         """
@@ -165,7 +165,7 @@ class SlabAllocator:
         while size_class < _SIZE_CLASS_COUNT:  # fall back to larger slots
             alloc_flags = (
                 _ALLOC_MAY_TAKE_LAST_SLOT
-                if replaced_slot_size == self.class_slot_size(size_class)
+                if replaced_slot_size == self.slot_bytes_for_size_class(size_class)
                 else 0
             )
             offset = self._allocate_from_class(size_class, hash32, alloc_flags)
@@ -244,15 +244,15 @@ class SlabAllocator:
 
     def _pop_free_slot(self, size_class: int, free_list: int, hash32: int, alloc_flags: int) -> int:
         head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
-        offset = self.follow_slot_pointer(head_at)
+        offset = self.read_slot_pointer(head_at)
         if offset == 0:
             return 0
         if (
-            self.slot_size_at_offset(offset) != self.class_slot_size(size_class)
+            self.slot_size_at_offset(offset) != self.slot_bytes_for_size_class(size_class)
             or self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_STATE_FREE
         ):
             self.rebuild_free_list(size_class, free_list)
-            offset = self.follow_slot_pointer(head_at)
+            offset = self.read_slot_pointer(head_at)
             if offset == 0:
                 return 0
         if (
@@ -283,7 +283,7 @@ class SlabAllocator:
             self.arena.put_u32(self.free_page_hint_offset, page)
             return False
         self.arena.put_u32(self.free_page_hint_offset, page + 1)
-        size = self.class_slot_size(size_class)
+        size = self.slot_bytes_for_size_class(size_class)
         slots = _PAGE_BYTES // size
         first_slot = self.pages_offset + page * _PAGE_BYTES
         head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
@@ -344,7 +344,7 @@ class SlabAllocator:
         and rebuild that list afterwards. After a crash in between, the list is rebuilt from the
         slot states and the page is intact.
         """
-        size = self.class_slot_size(self.page_size_class(page))
+        size = self.slot_bytes_for_size_class(self.page_size_class(page))
         first_slot = self.pages_offset + page * _PAGE_BYTES
         generation = self.arena.u32(self.initial_slot_generation_offset)
         offset = first_slot
@@ -400,7 +400,7 @@ class SlabAllocator:
         The list's lock must be held, unless no other process uses the table.
         """
         entry = _encode_page_table_entry(size_class, free_list)
-        size = self.class_slot_size(size_class)
+        size = self.slot_bytes_for_size_class(size_class)
         head = 0
         for page in range(self.page_count):
             if self.arena.u32(self.page_table_offset + 4 * page) != entry:

@@ -33,7 +33,9 @@ cdef class SharedHashTable(HashChains):
     @cython.locals(key="bytes", hash32="uint32_t", head="uint32_t")
     cpdef int prefetch(self, list keys) except -1
     @cython.locals(count="Py_ssize_t", heads="bytes", index="Py_ssize_t")
-    cpdef bytes prefetch_buckets(self, Py_ssize_t bucket, Py_ssize_t end, size_t record_bytes)
+    cpdef bytes prefetch_buckets(
+        self, Py_ssize_t first_bucket, Py_ssize_t end_bucket, size_t bytes_per_record
+    )
     @cython.locals(offset="size_t")
     cdef int _prefetch_record(self, size_t reference, size_t record_bytes) except -1
     @cython.locals(hash32="uint32_t", stripe_offset="size_t")

@@ -156,19 +156,19 @@ class SharedHashTable(HashChains):
             self._prefetch_record(head, _PREFETCH_BYTES_PER_RECORD)
         return 0
 
-    def prefetch_buckets(self, bucket: int, end: int, record_bytes: int) -> bytes:
+    def prefetch_buckets(self, first_bucket: int, end_bucket: int, bytes_per_record: int) -> bytes:
         """Prefetch the records of the next few hash buckets of a table scan into the CPU cache.
 
-        The batch starts at `bucket` and ends before `end` at the latest. For each bucket, the first
-        `record_bytes` bytes of its first record are prefetched; most buckets have no second record.
-        Without this, a scan would wait for one cache miss per record.
+        The batch starts at `first_bucket` and ends before `end_bucket` at the latest. For each
+        bucket, the first `bytes_per_record` bytes of its first record are prefetched; most buckets
+        have no second record. Without this, a scan would wait for one cache miss per record.
 
         Return the buckets' chain heads as packed u32 values, where 0 means an empty bucket.
         """
-        count = min(end - bucket, _BUCKETS_PER_PREFETCH)
-        heads = self.arena.copy(self.bucket_head_offset(bucket), 4 * count)
+        count = min(end_bucket - first_bucket, _BUCKETS_PER_PREFETCH)
+        heads = self.arena.copy(self.bucket_head_offset(first_bucket), 4 * count)
         for index in range(count):
-            self._prefetch_record(get_u32(heads, 4 * index), record_bytes)
+            self._prefetch_record(get_u32(heads, 4 * index), bytes_per_record)
         return heads
 
     def _prefetch_record(self, reference: int, record_bytes: int) -> int:
@@ -504,7 +504,7 @@ class SharedHashTable(HashChains):
 
         A concurrent change may be missed, but the next check finds it.
         """
-        offset = self.slabs.follow_slot_pointer(self.bucket_head_offset(bucket))
+        offset = self.slabs.read_slot_pointer(self.bucket_head_offset(bucket))
         steps = 0
         while offset != 0:
             if (
@@ -514,14 +514,14 @@ class SharedHashTable(HashChains):
             ):
                 return True
             steps += 1
-            offset = self.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
+            offset = self.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         return False
 
     def _walk_chain(
         self, bucket: int, only_expired: bool, now: int
     ) -> list[tuple[bytes, bytes, int]] | None:
         rows: list[tuple[bytes, bytes, int]] = []
-        offset = self.slabs.follow_slot_pointer(self.bucket_head_offset(bucket))
+        offset = self.slabs.read_slot_pointer(self.bucket_head_offset(bucket))
         steps = 0
         while offset != 0:
             size = self.slabs.slot_size_at_offset(offset)
@@ -538,5 +538,5 @@ class SharedHashTable(HashChains):
                 )
                 rows.append((key, payload, self.arena.u64(offset + _SLOT_EXPIRY_OFFSET)))
             steps += 1
-            offset = self.slabs.follow_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
+            offset = self.slabs.read_slot_pointer(offset + _SLOT_NEXT_LINK_OFFSET)
         return rows

@@ -54,19 +54,21 @@ def init_intact_since_timestamp(table: SharedHashTable, now: float) -> None:
     set_intact_since_timestamp_if_unset(table, now)
 
 
-def copy_integrity_metadata(table: SharedHashTable, larger_table: SharedHashTable) -> None:
-    """Copy the data for detecting lost records to the larger table that replaces `table`.
+def copy_data_loss_detection_fields(
+    old_table: SharedHashTable, larger_table: SharedHashTable
+) -> None:
+    """Copy the data for detecting lost records to the larger table that replaces `old_table`.
 
     Two things are copied from the file header: the time since which the table has lost no records,
     and the token stored at the last clean shutdown.
     """
-    write_clean_shutdown_marker(larger_table, *read_clean_shutdown_marker(table))
+    write_clean_shutdown_marker(larger_table, *read_clean_shutdown_marker(old_table))
     for offset in (
         (_NO_LOSS_SINCE_SECONDS_OFFSET, _NO_LOSS_SINCE_MILLISECONDS_OFFSET)
-        if _all_records_survived_restart(table)
+        if _all_records_survived_restart(old_table)
         else ()
     ):
-        larger_table.arena.put_u64(offset, table.arena.u64(offset))
+        larger_table.arena.put_u64(offset, old_table.arena.u64(offset))
 
 
 def write_clean_shutdown_marker(table: SharedHashTable, random_id: int, now: int) -> None:

@@ -103,7 +103,7 @@ class WorkerTable:
     @staticmethod
     def from_shared_memory(arena: Arena) -> WorkerTable:
         """Attach to the worker table in an existing shared memory mapping, without modifying it."""
-        header = layout.read_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
+        header = layout.read_shared_file_header(arena, FILE_TYPE_TAG, FILE_LAYOUT_DESCRIPTION)
         layout.raise_if_file_header_invalid(
             arena,
             header.sizes_and_offsets[0] != MAX_WORKER_SLOTS

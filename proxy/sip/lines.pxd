@@ -32,7 +32,7 @@ cdef int _MAX_REQUEST_LINE_BYTES
 
 @cython.locals(normalized=list, first_values=dict, line=bytes, name=bytes, colon=bytes, value=bytes)
 cdef bytes normalize_message(bytes data, int start)
-cdef int skip_version(Bytes data, int pos, int end) except -1
+cdef int skip_sip_version(Bytes data, int pos, int end) except -1
 @cython.locals(i=int)
 cdef int skip_request_uri(Bytes data, int start, int end) except -1
 @cython.locals(i=int, status=int)

@@ -102,7 +102,7 @@ def normalize_message(data: bytes, start: int) -> bytes:
     return rebuilt
 
 
-def skip_version(data: bytes, pos: int, end: int) -> int:
+def skip_sip_version(data: bytes, pos: int, end: int) -> int:
     """Return the index after `SIP/2.0` in any case (RFC 3261 §7.1); reject other versions with
     505.
     """
@@ -159,7 +159,7 @@ def skip_status_line(data: bytes, start: int, end: int) -> int:
 
     The space after the status code may be missing.
     """
-    i = skip_version(data, start, end)
+    i = skip_sip_version(data, start, end)
     if data[i] != ord(" "):
         raise BadMessage("The status line has no status")
     status = scan_number(data, i + 1, min(i + 4, end), 699)

@@ -25,7 +25,7 @@ from proxy.sip.lines cimport (
     skip_control_or_non_ascii_byte,
     skip_request_uri,
     skip_status_line,
-    skip_version,
+    skip_sip_version,
 )
 from proxy.sip.uri cimport Uri, parse_uri
 from proxy.sip.values cimport scan_cseq, scan_from_and_to, scan_via

@@ -45,8 +45,8 @@ if not cython.compiled:
         skip_control_or_non_ascii_byte,
         skip_header_name,
         skip_request_uri,
+        skip_sip_version,
         skip_status_line,
-        skip_version,
     )
     from proxy.sip.values import scan_cseq, scan_from_and_to, scan_via
 
@@ -339,7 +339,7 @@ def _read_request_line(message: Message, data: bytes, start: int, end: int) -> i
     uri_start = i
     i = skip_request_uri(data, i, end)
     message.request_uri = slice_bytes(message.data, uri_start, request_uri_end(data, uri_start, i))
-    i = skip_version(data, i + 1, end)
+    i = skip_sip_version(data, i + 1, end)
     if data[i] == ord("\n") or data[i] == ord(" "):
         return -1
     if data[i] != ord("\r") or data[i + 1] != ord("\n"):

@@ -74,7 +74,9 @@ cpdef bytes build_forwarded_request(
     data=bytes, p=Bytes, index=int, end=int, next_via_start=int, message_edits=MessageEdits,
     draft=BytesBuilder,
 )
-cpdef bytes build_forwarded_response(Message response, tuple edits=*, bytes insert=*)
+cpdef bytes build_forwarded_response(
+    Message response, tuple header_edits=*, bytes extra_header_lines=*
+)
 @cython.locals(index=int, pieces=list)
 cdef bytes _raw_header_lines(Message message, int header_id)
 cdef bytes _build_hop_by_hop_request(

@@ -353,8 +353,8 @@ def build_forwarded_request(
 
 def build_forwarded_response(
     response: Message,
-    edits: tuple[tuple[int, bytes | None], ...] = (),
-    insert: bytes = b"",
+    header_edits: tuple[tuple[int, bytes | None], ...] = (),
+    extra_header_lines: bytes = b"",
 ) -> bytes:
     """Build the response to forward, without its topmost Via value (RFC 3261 §16.7 step 3)."""
     data = response.data
@@ -375,12 +375,12 @@ def build_forwarded_response(
         raise BadMessage("Via: the response is for us")
     else:
         message_edits.add(response.name_start[index], response.name_start[index + 1], b"")
-    if edits:
-        message_edits.add_header_edits(response, edits)
+    if header_edits:
+        message_edits.add_header_edits(response, header_edits)
     draft = _reusable_message_builder
     draft.reset()
     draft.add_slice(data, response.start, response.first_line_end)
-    draft.add(insert)
+    draft.add(extra_header_lines)
     return message_edits.apply(draft, response)
 
 

@@ -7,5 +7,5 @@ cdef int CONTENT_TYPE
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t)
 cpdef bytes extract_sdp(Message message)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t, data=bytes)
-cpdef Message with_sdp(Message message, bytes text)
+cpdef Message copy_message_with_sdp(Message message, bytes sdp)
 cdef tuple _sdp_span(Message message)

@@ -126,11 +126,11 @@ def extract_sdp(message: Message) -> bytes:
     return message.data[start:end]
 
 
-def with_sdp(message: Message, text: bytes) -> Message:
-    """Return a copy of the message with its SDP replaced by `text`."""
+def copy_message_with_sdp(message: Message, sdp: bytes) -> Message:
+    """Return a copy of the message with its SDP replaced by `sdp`."""
     start, end = _sdp_span(message)
     data = message.data
-    body = data[message.body_start : start] + text + data[end : message.body_end]
+    body = data[message.body_start : start] + sdp + data[end : message.body_end]
     return with_body(message, body)
 
 

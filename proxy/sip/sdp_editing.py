@@ -55,9 +55,9 @@ def _filter_section(
     return " ".join([section[: line.end(3)], *remaining]) + attributes
 
 
-def disable_streams(sdp: str, media: str) -> str:
-    """Return the SDP with port 0 in each stream of type `media`.
+def disable_media_streams(sdp: str, media_type: str) -> str:
+    """Return the SDP with port 0 in each stream of type `media_type`.
 
     The m= lines stay, because an answer must have as many as its offer (RFC 3264 §6).
     """
-    return re.sub(rf"(?m)^(m={re.escape(media)} +)\S+", r"\g<1>0", sdp)
+    return re.sub(rf"(?m)^(m={re.escape(media_type)} +)\S+", r"\g<1>0", sdp)

@@ -13,7 +13,7 @@ def to_opensips_socket(address: bytes) -> bytes:
     return (transport.partition(b";")[0] or b"udp") + b":" + hostport
 
 
-def from_opensips_socket(name: bytes) -> bytes:
+def convert_from_opensips_socket_name(name: bytes) -> bytes:
     """Convert OpenSIPS' "transport:host:port" to "host:port[;transport=x]"; b"" if invalid."""
     transport, _, hostport = name.partition(b":")
     return (

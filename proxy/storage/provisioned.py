@@ -48,7 +48,7 @@ DEFAULT_REPLICATED_TABLES: Final = (
 )
 
 
-class ProvisionedRecordState(NamedTuple):
+class ProvisionedRecordVersionAndChecksums(NamedTuple):
     """The replication state of one provisioned record, such as a subscriber or a gateway.
 
     A record is the set of database rows that share a key. Its version and checksums tell the nodes
@@ -121,12 +121,14 @@ class ProvisioningChecksumIndex:
     """
 
     def __init__(self, record_states_by_table: Sequence[str]) -> None:
-        self.record_states_by_table: dict[str, dict[int, ProvisionedRecordState]] = {
+        self.record_states_by_table: dict[str, dict[int, ProvisionedRecordVersionAndChecksums]] = {
             table: {} for table in record_states_by_table
         }
         self.bucket_checksums = array("Q", bytes(8 * SYNC_BUCKET_COUNT))
 
-    def set_record_state(self, table: str, record_id: int, state: ProvisionedRecordState) -> None:
+    def set_record_version_and_checksums(
+        self, table: str, record_id: int, state: ProvisionedRecordVersionAndChecksums
+    ) -> None:
         """Store a provisioned record's version and checksums, and update the checksum of its
         bucket.
         """
@@ -154,14 +156,18 @@ class ProvisioningChecksumIndex:
             blake2b(self.bucket_checksums.tobytes(), digest_size=8).digest(), "little"
         )
 
-    def needs_update(self, table: str, record_id: int, version: int, checksum: int) -> bool:
+    def should_accept_peer_record(
+        self, table: str, record_id: int, peer_version: int, peer_checksum: int
+    ) -> bool:
         """Return True if a peer's copy of a provisioned record should replace the local one.
 
         That is the case if the record is unknown here, or if the peer's copy is newer and has
         different contents.
         """
         state = self.record_states_by_table[table].get(record_id)
-        return state is None or (checksum != state.origin_node_checksum and version > state.version)
+        return state is None or (
+            peer_checksum != state.origin_node_checksum and peer_version > state.version
+        )
 
     def differing_buckets(self, peer_checksums: Sequence[int], first_bucket: int) -> Iterator[int]:
         """Yield the indexes of the record buckets whose checksums differ from a peer's.

@@ -70,16 +70,18 @@ class RejectedWriteLog:
         )
         self.rejected_change_hashes = deque(change_hashes, MAX_REJECTED_WRITES)
 
-    def add(self, change_hashes: Iterable[int], position: int) -> None:
+    def publish_rejected_writes(
+        self, change_hashes: Iterable[int], change_log_position: int
+    ) -> None:
         """Tell the workers, through shared memory, which registration writes the database rejected.
 
         `change_hashes` are the writes' hashes from `hash_aor_and_version`. All of the writes
-        precede `position` in the change ring.
+        precede `change_log_position` in the change ring.
         """
         new = list(change_hashes)
         if new:
             if len(new) > MAX_REJECTED_WRITES:
-                self.complete_from_ring_position = position
+                self.complete_from_ring_position = change_log_position
             self.rejected_change_hashes.extend(new)
             self.shared_rejection_list.write(
                 array(

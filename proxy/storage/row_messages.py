@@ -97,7 +97,7 @@ def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: a
     )
 
 
-def encode_sync_response(tables_hash: int, response: DatabaseSyncResponse) -> bytes:
+def encode_database_sync_response(tables_hash: int, response: DatabaseSyncResponse) -> bytes:
     """Serialize the response to a sync request. It carries this node's provisioned rows from the
     buckets whose checksums differ from the peer's.
     """

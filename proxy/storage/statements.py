@@ -53,7 +53,7 @@ class VersionColumn(NamedTuple):
         return len(self.marker_prefix)
 
     def version_as_sql_literal(
-        self, text: str, dialect: str, with_version_prefix: bool = False
+        self, version_hex: str, dialect: str, with_version_prefix: bool = False
     ) -> str:
         """Return an SQL literal for the hex digits of a row version.
 
@@ -61,9 +61,11 @@ class VersionColumn(NamedTuple):
         value as a sipherd version.
         """
         if isinstance(self.marker_prefix, bytes):
-            digits = ((self.marker_prefix if with_version_prefix else b"") + text.encode()).hex()
+            digits = (
+                (self.marker_prefix if with_version_prefix else b"") + version_hex.encode()
+            ).hex()
             return f"'\\x{digits}'::bytea" if dialect == POSTGRESQL else f"X'{digits}'"
-        return f"'{self.marker_prefix if with_version_prefix else ''}{text}'"
+        return f"'{self.marker_prefix if with_version_prefix else ''}{version_hex}'"
 
     def sql_condition_for_invalid_version(self, dialect: str, row: str = "") -> str:
         """Return an SQL condition that is true if a row's version column holds no valid version."""
@@ -93,7 +95,7 @@ UPSERT_BUILDER_BY_DIALECT: Final[
 }
 
 
-def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
+def build_upsert_keeping_newer_row(version_column: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
     table = version_column.table
     column = version_column.column_name
@@ -233,7 +235,7 @@ def select_expired_contacts() -> Select[Any]:
     return select(schema.location_table).where(table.expires > 0, table.expires < bindparam("now"))
 
 
-def delete_expired_contact() -> Delete:
+def build_delete_for_expired_contact() -> Delete:
     """Build a DELETE for an expired `location` row, unless it was refreshed meanwhile."""
     table = schema.location_table.c
     conditions = (table.contact_id == bindparam("identity"), table.expires > 0)

@@ -10,7 +10,7 @@ cdef unsigned long long _BUCKET_INDEX_MASK, _HASH_MULTIPLIER, _MASK64, _BRANCH_H
 
 
 @cython.final
-cdef class RequestAwaitingWorker(TimerOwner):
+cdef class StreamRequestAwaitingResponse(TimerOwner):
     cdef StreamRequestRetryQueue retransmitter
     cdef object connection
     cdef bytes data
@@ -18,7 +18,7 @@ cdef class RequestAwaitingWorker(TimerOwner):
     cdef int via_branch_length
     cdef int ack_or_cancel_marker
     cdef unsigned long long via_branch_hash
-    cdef RequestAwaitingWorker next_in_bucket
+    cdef StreamRequestAwaitingResponse next_in_bucket
     cdef double retransmit_interval_s
     cdef double total_wait_s
     cdef init_request(self, StreamRequestRetryQueue retransmitter, object connection,
@@ -39,20 +39,23 @@ cdef class StreamRequestRetryQueue:
     cdef readonly Py_ssize_t pending_cancel_count
     cdef readonly Py_ssize_t pending_bytes
     cdef readonly unsigned long long retransmission_count
-    @cython.locals(branch_hash="unsigned long long", request=RequestAwaitingWorker)
+    @cython.locals(branch_hash="unsigned long long", request=StreamRequestAwaitingResponse)
     cpdef track_request(self, object connection, HeaderScanner header_scan, bytes data, double now)
-    @cython.locals(request=RequestAwaitingWorker)
+    @cython.locals(request=StreamRequestAwaitingResponse)
     cpdef on_response(self, object connection, HeaderScanner header_scan, bytes data)
-    @cython.locals(size=int, request=RequestAwaitingWorker)
-    cdef RequestAwaitingWorker _find_request(
+    @cython.locals(size=int, request=StreamRequestAwaitingResponse)
+    cdef StreamRequestAwaitingResponse _find_request(
         self, HeaderScanner header_scan, bytes data, unsigned long long branch_hash
     )
-    @cython.locals(bucket_index=Py_ssize_t, previous=RequestAwaitingWorker)
-    cdef stop_tracking_request(self, RequestAwaitingWorker request)
-    cdef resend_to_worker(self, RequestAwaitingWorker request, double now)
-    @cython.locals(request=RequestAwaitingWorker)
+    @cython.locals(bucket_index=Py_ssize_t, previous=StreamRequestAwaitingResponse)
+    cdef stop_tracking_request(self, StreamRequestAwaitingResponse request)
+    cdef resend_to_worker(self, StreamRequestAwaitingResponse request, double now)
+    @cython.locals(request=StreamRequestAwaitingResponse)
     cpdef bint has_pending_request(self, object connection) except *
-    @cython.locals(requests=list, request=RequestAwaitingWorker, next_request=RequestAwaitingWorker)
+    @cython.locals(
+        requests=list, request=StreamRequestAwaitingResponse,
+        next_request=StreamRequestAwaitingResponse
+    )
     cpdef list drop_connection(self, object connection)
 
 

@@ -34,14 +34,14 @@ _BRANCH_HASH_SEED = hash(b"branches") & _MASK64
 
 @cython.no_gc
 @cython.cclass
-class RequestAwaitingWorker(TimerOwner):
+class StreamRequestAwaitingResponse(TimerOwner):
     """A request received over TCP, TLS or WebSocket that has not had a response yet.
 
     It is kept so that it can be passed to a worker again. `connection` is the connection that it
     arrived on, and `next_in_bucket` is the next entry in its hash chain.
     """
 
-    next_in_bucket: RequestAwaitingWorker | None
+    next_in_bucket: StreamRequestAwaitingResponse | None
 
     def init_request(
         self,
@@ -93,8 +93,8 @@ class StreamRequestRetryQueue:
         self.max_pending_bytes = max_pending_bytes
         self.resend_callback = resend_callback
         # hash chains, keyed by branch
-        self.hash_buckets: list[RequestAwaitingWorker | None] = [None] * _HASH_BUCKET_COUNT
-        self.request_object_pool: list[RequestAwaitingWorker] = []
+        self.hash_buckets: list[StreamRequestAwaitingResponse | None] = [None] * _HASH_BUCKET_COUNT
+        self.request_object_pool: list[StreamRequestAwaitingResponse] = []
         self.pending_count = 0
         self.pending_cancel_count = 0  # while there are none, the branch alone identifies a request
         self.pending_bytes = 0
@@ -118,7 +118,7 @@ class StreamRequestRetryQueue:
         request = (
             self.request_object_pool.pop()
             if self.request_object_pool
-            else RequestAwaitingWorker.__new__(RequestAwaitingWorker)
+            else StreamRequestAwaitingResponse.__new__(StreamRequestAwaitingResponse)
         )
         request.init_request(self, connection, header_scan, data, branch_hash)
         request.next_in_bucket = self.hash_buckets[branch_hash & _BUCKET_INDEX_MASK]
@@ -138,7 +138,7 @@ class StreamRequestRetryQueue:
 
     def _find_request(
         self, header_scan: HeaderScanner, data: bytes, branch_hash: int
-    ) -> RequestAwaitingWorker | None:
+    ) -> StreamRequestAwaitingResponse | None:
         """Return the pending request that has the scanned message's Via branch and method, or None.
 
         The method must be compared because a CANCEL has the same branch as its INVITE.
@@ -161,7 +161,7 @@ class StreamRequestRetryQueue:
             request = request.next_in_bucket
         return None
 
-    def stop_tracking_request(self, request: RequestAwaitingWorker) -> None:
+    def stop_tracking_request(self, request: StreamRequestAwaitingResponse) -> None:
         """Remove a request that has had a response or has been abandoned."""
         bucket_index = request.via_branch_hash & _BUCKET_INDEX_MASK
         previous = self.hash_buckets[bucket_index]
@@ -178,7 +178,7 @@ class StreamRequestRetryQueue:
         request.data = b""
         request.connection = request.next_in_bucket = None
 
-    def resend_to_worker(self, request: RequestAwaitingWorker, now: float) -> None:
+    def resend_to_worker(self, request: StreamRequestAwaitingResponse, now: float) -> None:
         """Pass a request to a worker again when its retransmission timer fires.
 
         If the request has had a response, has timed out or has lost its connection, its object is

@@ -40,25 +40,25 @@ def dialog_info_document(watched_uri: bytes, version: int, dialog: str) -> bytes
 
 
 def build_dialog_info_element(
-    call_role: UserRoleInCall | None, user: bytes, shows_callers: bool = False
+    user_role_in_call: UserRoleInCall | None, user: bytes, include_remote_party: bool = False
 ) -> str:
     """Return the `<dialog>` element for a user's call, or a terminated one if there is no call.
 
-    `call_role` is the call and the user's part in it, or None. The remote party and the identifiers
-    needed for call pickup are included only if `shows_callers` is True.
+    `user_role_in_call` is the call and the user's part in it, or None. The remote party and the
+    identifiers needed for call pickup are included only if `include_remote_party` is True.
 
     If the user is the caller, the element has no remote tag. That tag becomes known only when the
     callee answers, and adding it would change the document and cause another NOTIFY.
     """
-    if call_role is None:
+    if user_role_in_call is None:
         return _IDLE_DIALOG_XML
-    call, leg = call_role
-    state = "early" if call_role.is_ringing else "confirmed"
-    if not shows_callers:
+    call, leg = user_role_in_call
+    state = "early" if user_role_in_call.is_ringing else "confirmed"
+    if not include_remote_party:
         direction = "initiator" if leg is None else "recipient"
         return (
             f'<dialog id="1" direction="{direction}">\n<state>{state}</state>\n'
-            f"<local>{identity_and_target_xml(user)}</local>\n</dialog>\n"
+            f"<local>{build_dialog_info_party_xml(user)}</local>\n</dialog>\n"
         )
     if leg is None:
         tag, remote, direction = call.caller.tag, call.to_uri, 'direction="initiator"'
@@ -68,8 +68,8 @@ def build_dialog_info_element(
     return (
         f'<dialog id="{call.did}" call-id={_xml_attribute(call.call_id)} '
         f"local-tag={_xml_attribute(tag)} {direction}>\n<state>{state}</state>\n"
-        f"<local>{identity_and_target_xml(user)}</local>\n<remote>"
-        f"{identity_and_target_xml(remote)}</remote>\n</dialog>\n"
+        f"<local>{build_dialog_info_party_xml(user)}</local>\n<remote>"
+        f"{build_dialog_info_party_xml(remote)}</remote>\n</dialog>\n"
     )
 
 
@@ -96,17 +96,17 @@ def presence_state(bindings: list[Target], calls: list[UserRoleInCall]) -> str:
     return _PIDF_TUPLE_TEMPLATE.format("open" if is_registered else "closed", "")
 
 
-def identity_and_target_xml(uri: bytes) -> str:
+def build_dialog_info_party_xml(party_uri: bytes) -> str:
     """Return the dialog-info `<identity>` and `<target>` elements for a party's URI. A display name
     is included, because some phones show nothing else.
     """
     try:
-        user = parse_uri(uri).user
+        user = parse_uri(party_uri).user
     except BadMessage:  # possibly truncated
         user = b""
     return (
-        f"<identity display={_xml_attribute(user)}>{escape(_xml_text(uri))}</identity>"
-        f"<target uri={_xml_attribute(uri)}/>"
+        f"<identity display={_xml_attribute(user)}>{escape(_xml_text(party_uri))}</identity>"
+        f"<target uri={_xml_attribute(party_uri)}/>"
     )
 
 

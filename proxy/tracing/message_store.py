@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Self
 
 from proxy.errors import BadMessage, ShmError
 from proxy.shm.event_file import EventRingFile, split_text_fields
-from proxy.shm.event_ring import normalize_search_term, search_index_bucket
+from proxy.shm.event_ring import hash_search_term_to_bucket, normalize_search_term
 from proxy.sip.message import Message, parse
 
 _MESSAGE_RECORD_HEADER_STRUCT: Final = Struct("<QBBHI")
@@ -53,7 +53,7 @@ class TracedMessageStore(EventRingFile):
 
     def store(self, message: TracedMessage) -> None:
         """Store a traced message, overwriting the oldest ones if the file is full."""
-        bucket = search_index_bucket(normalize_search_term(message.call_id))
+        bucket = hash_search_term_to_bucket(normalize_search_term(message.call_id))
         self.ring_buffer.append(message.encode(), bucket, bucket, bucket, bucket)
 
     def messages_for_call(self, call_id: bytes, max_messages: int) -> list[TracedMessage]:
@@ -71,7 +71,7 @@ class TracedMessageStore(EventRingFile):
         """
         invites: dict[bytes, tuple[TracedMessage, Message]] = {}
         position = self.ring_buffer.oldest_position()
-        while position and (body := self.ring_buffer.read_body(position)):
+        while position and (body := self.ring_buffer.read_event_body(position)):
             position = self.ring_buffer.position_of_next_event(position)
             if b"INVITE " not in body:
                 continue
@@ -82,7 +82,7 @@ class TracedMessageStore(EventRingFile):
         return [*reversed(invites.values())]
 
     def _messages_in_hash_bucket(self, call_id: bytes) -> list[TracedMessage]:
-        bucket = search_index_bucket(normalize_search_term(call_id))
+        bucket = hash_search_term_to_bucket(normalize_search_term(call_id))
         return [
             TracedMessage.decode(body)
             for _, body in islice(

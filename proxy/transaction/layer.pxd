@@ -78,7 +78,7 @@ cdef class TransactionLayer:
     cpdef bint is_full(self) except *
     cpdef bint is_nearly_full(self) except *
     @cython.locals(slots=Py_ssize_t)
-    cdef account_for_message_size(self, Transaction transaction, Py_ssize_t size)
+    cdef count_message_size_against_capacity(self, Transaction transaction, Py_ssize_t size_bytes)
     cpdef prefetch_transaction_bucket(self, Message message)
     @cython.locals(method=str, server=Transaction)
     cpdef int match_received_message(self, Message message, double now) except -1
@@ -100,8 +100,8 @@ cdef class TransactionLayer:
     cpdef send_stateless(self, bytes datagram, Address address, int listener)
     cdef _deliver_locally(self, bytes datagram)
     @cython.locals(row=int, state=int, column=int)
-    cpdef bint run_transition(
-        self, Transaction transaction, int stimulus, Message message, double now
+    cpdef bint apply_event_to_state_machine(
+        self, Transaction transaction, int event, Message message, double now
     ) except *
     cpdef _perform_action(self, Transaction transaction, int action, Message message, double now)
     cdef _queue_datagram(self, Transaction transaction)

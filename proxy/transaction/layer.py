@@ -179,7 +179,7 @@ class Transaction(TransactionEntry):
             if self.transaction_user is not None:
                 self.transaction_user.on_timer(timer - _STIMULUS_COUNT, now)
         elif self.state != _STATE_TERMINATED:
-            has_transition = self.layer.run_transition(self, timer, None, now)
+            has_transition = self.layer.apply_event_to_state_machine(self, timer, None, now)
             if (
                 has_transition
                 and timer == RETRANSMIT_TIMER_FIRED
@@ -211,10 +211,10 @@ class Transaction(TransactionEntry):
         ):
             return False
         self.datagram = datagram
-        self.layer.account_for_message_size(self, len(datagram))
+        self.layer.count_message_size_against_capacity(self, len(datagram))
         if 200 <= status < 700 and self.state < _STATE_COMPLETED:
             self.layer.stats[_STAT_FINAL_RESPONSES_BY_CLASS + status // 100] += 1
-        return self.layer.run_transition(self, stimulus, None, now)
+        return self.layer.apply_event_to_state_machine(self, stimulus, None, now)
 
 
 class TransactionLayer:
@@ -261,14 +261,16 @@ class TransactionLayer:
         """
         return self.capacity_slots_used + 1 >= self.capacity
 
-    def account_for_message_size(self, transaction: Transaction, size: int) -> None:
-        """Count a stored message of `size` bytes against the transaction layer's capacity. Capacity
-        is measured in slots: a transaction takes one, plus one for every
+    def count_message_size_against_capacity(
+        self, transaction: Transaction, size_bytes: int
+    ) -> None:
+        """Count a stored message of `size_bytes` bytes against the transaction layer's capacity.
+        Capacity is measured in slots: a transaction takes one, plus one for every
         `BYTES_PER_TRANSACTION_SLOT` bytes of its largest message.
 
         A large message makes its transaction occupy several slots.
         """
-        slots = 1 + size // BYTES_PER_TRANSACTION_SLOT
+        slots = 1 + size_bytes // BYTES_PER_TRANSACTION_SLOT
         if slots > transaction.capacity_slots_used:
             self.capacity_slots_used += slots - transaction.capacity_slots_used
             transaction.capacity_slots_used = slots
@@ -292,7 +294,7 @@ class TransactionLayer:
         server = self.find_server_transaction(message, method)
         if server is None:
             return NEW_REQUEST
-        self.run_transition(server, REQUEST_RECEIVED_AGAIN, message, now)
+        self.apply_event_to_state_machine(server, REQUEST_RECEIVED_AGAIN, message, now)
         return ABSORBED_BY_TRANSACTION
 
     def _receive_ack(self, ack: Message, now: float) -> int:
@@ -300,7 +302,7 @@ class TransactionLayer:
         server = self.find_server_transaction(ack, "INVITE")
         if server is None:
             return STRAY_ACK
-        self.run_transition(server, ACK_RECEIVED, ack, now)
+        self.apply_event_to_state_machine(server, ACK_RECEIVED, ack, now)
         return STRAY_ACK if server.state == _STATE_ACCEPTED else ABSORBED_BY_TRANSACTION
 
     def _receive_response(self, response: Message, now: float) -> int:
@@ -310,14 +312,14 @@ class TransactionLayer:
         client = self.find_client_transaction(response.branch, response.cseq_method)
         if client is None:
             return STRAY_RESPONSE
-        self.account_for_message_size(client, len(response.data))
+        self.count_message_size_against_capacity(client, len(response.data))
         stimulus = RECEIVED_300_699
         if response.status < 200:
             stimulus = RECEIVED_1XX
         elif response.status < 300:
             stimulus = RECEIVED_2XX
         if (
-            self.run_transition(client, stimulus, response, now)
+            self.apply_event_to_state_machine(client, stimulus, response, now)
             or client.transaction_type == CLIENT_INVITE
         ):
             return ABSORBED_BY_TRANSACTION
@@ -377,7 +379,7 @@ class TransactionLayer:
         server = Transaction.__new__(Transaction)
         server.initialize(self, machine, user, address, listener, call)
         self.server_transactions.add(method, server_transaction_key(request), server)
-        self.account_for_message_size(server, len(request.data))
+        self.count_message_size_against_capacity(server, len(request.data))
         return server
 
     def send_request(
@@ -397,7 +399,7 @@ class TransactionLayer:
         client.initialize(self, machine, user, address, listener, call_id_hash)
         client.datagram = datagram
         self.client_transactions.add(method, branch, client)
-        self.account_for_message_size(client, len(datagram))
+        self.count_message_size_against_capacity(client, len(datagram))
         for action in _INITIAL_ACTIONS_BY_TRANSACTION_TYPE[machine]:
             self._perform_action(client, action, None, now)
         return client
@@ -419,7 +421,7 @@ class TransactionLayer:
         client.state = TransactionState.PROCEEDING
         client.datagram = invite.data
         self.client_transactions.add("INVITE", invite.branch, client)
-        self.account_for_message_size(client, len(invite.data))
+        self.count_message_size_against_capacity(client, len(invite.data))
         return client
 
     def send_stateless(self, datagram: bytes, address: Address, listener: int) -> None:
@@ -436,15 +438,15 @@ class TransactionLayer:
         if datagram and self.on_response_to_local_request is not None:
             self.on_response_to_local_request(datagram)
 
-    def run_transition(
-        self, transaction: Transaction, stimulus: int, message: Message | None, now: float
+    def apply_event_to_state_machine(
+        self, transaction: Transaction, event: int, message: Message | None, now: float
     ) -> bool:
-        """Apply an event (`stimulus`), such as a received message or an expired timer, to a
+        """Apply an event (`event`), such as a received message or an expired timer, to a
         transaction's state machine. Return False if the current state ignores that event.
         """
         row = (
             transaction.transaction_type * _STATE_COUNT + transaction.state
-        ) * _STIMULUS_COUNT + stimulus
+        ) * _STIMULUS_COUNT + event
         state = NEXT_STATE[row]
         if state == _STIMULUS_IGNORED:
             return False

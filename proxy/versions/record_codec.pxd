@@ -12,7 +12,7 @@ cdef class RecordCodec:
     cpdef tuple data_and_tombstone_checksums(self, bytes encoded_record)
     cpdef unsigned long long hash_static_fields(self, bytes encoded_record) except? 0
     cpdef bytes encode_delta(self, bytes encoded_record, unsigned long long static_fields_hash)
-    cpdef bytes expand_delta(self, bytes encoded_record, bytes local)
+    cpdef bytes rebuild_record_from_delta(self, bytes encoded_record, bytes local_record)
     cpdef bytes merge(self, bytes local, bytes remote)
     cpdef bytes copy_without_expired_entries(
         self, bytes encoded_record, unsigned int local_node_id, unsigned long long now_s,

@@ -63,8 +63,10 @@ class RecordCodec:
         """
         return encoded_record
 
-    def expand_delta(self, encoded_record: bytes, local: bytes | None) -> bytes | None:
-        """Rebuild a full record from a peer's delta record and the local record `local`.
+    def rebuild_record_from_delta(
+        self, encoded_record: bytes, local_record: bytes | None
+    ) -> bytes | None:
+        """Rebuild a full record from a peer's delta record and the local record.
 
         A delta record omits the static part, the data that most changes leave untouched. Return
         None if the local static part differs from the peer's. A full record is returned unchanged.
@@ -112,7 +114,7 @@ def merge_peer_record(
     Raise `MissingDeltaBaseError` if `remote` is a delta record and `local` lacks the data
     that the delta omits.
     """
-    expanded = codec.expand_delta(remote, local)
+    expanded = codec.rebuild_record_from_delta(remote, local)
     if expanded is None:
         raise MissingDeltaBaseError("a peer sent a partial update of a record that is missing here")
     codec.last_merge_mixed_local_and_peer = False

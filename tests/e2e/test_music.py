@@ -192,7 +192,9 @@ def test_caller_is_connected_after_announcement(sipherd, party, party_name, when
     media.expect("ACK")
     crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
     assert (
-        media.await_response(media.send_request("BYE", media.wait_for_incoming_dialog())).status
+        media.wait_for_final_response(
+            media.send_request("BYE", media.wait_for_incoming_dialog())
+        ).status
         == 200
     )
     caller.expect("ACK")

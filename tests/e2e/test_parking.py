@@ -190,7 +190,7 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
     second_dialog, packet = park(second)
     assert "486 Busy Here" in packet.body
     second.wait_until_bridged(second_dialog, bob)  # the original call continues
-    assert first.await_response(first.send_request("BYE", call)).status == 200
+    assert first.wait_for_final_response(first.send_request("BYE", call)).status == 200
     assert wait_until(lambda: is_free(sipherd, "70b"), 10.0)
     _, packet = park(second)
     assert "200 OK" in packet.body
@@ -224,7 +224,7 @@ def test_b2b_bridge_command_parks_a_call(sipherd, party):
     refer = ann.send_request(
         "REFER", caller_dialog, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n"
     )
-    assert ann.await_response(refer).status == 405  # there is no other party to transfer
+    assert ann.wait_for_final_response(refer).status == 405  # there is no other party to transfer
     carol.call("sip:70d@example.com")
     carol.expect("ACK", "m=audio")
     ann.wait_until_bridged(caller_dialog, carol)

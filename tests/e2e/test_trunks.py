@@ -142,7 +142,8 @@ def test_incoming_request_is_identified_as_trunk(
     trunks[transport].expect("OPTIONS")
     request = trunks[transport].send_request("MESSAGE", uri="sip:bob@example.com")
     assert (
-        trunks[transport].await_response(request).start_line == f"SIP/2.0 200 {transport.lower()}"
+        trunks[transport].wait_for_final_response(request).start_line
+        == f"SIP/2.0 200 {transport.lower()}"
     )
 
 
@@ -166,7 +167,7 @@ def test_either_party_can_hang_up(
         call(phone, trunk)
         bye = trunk.send_request("BYE", trunk.wait_for_incoming_dialog())
         phone.respond(phone.expect(method="BYE"), 200, "OK")
-        assert trunk.await_response(bye).status == 200
+        assert trunk.wait_for_final_response(bye).status == 200
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -235,13 +236,13 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 received_bye = phone.expect(method="BYE")
                 assert f"<{received_bye.uri}>" == phone.contact
                 phone.respond(received_bye, 200, "OK")
-                assert trunk.await_response(bye).status == 200
+                assert trunk.wait_for_final_response(bye).status == 200
 
         for ends in ("phone", "trunk"):
             invite = trunk.send_request("INVITE", uri=f"sip:{phone.user}@{OUR_NAME}")
             received_invite = phone.expect(method="INVITE")
             phone.respond(received_invite, 200, "OK", body=SAMPLE_AUDIO_SDP)
-            answer = trunk.await_response(invite)
+            answer = trunk.wait_for_final_response(invite)
             assert answer.route[-1].startswith(f"<sip:{OUR_NAME};transport=tls;lr;")
             dialog = Dialog.for_caller(invite, answer)
             trunk.send_request("ACK", dialog)
@@ -249,7 +250,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
             if ends == "trunk":
                 bye = trunk.send_request("BYE", dialog)
                 phone.respond(phone.expect(method="BYE"), 200, "OK")
-                assert trunk.await_response(bye).status == 200
+                assert trunk.wait_for_final_response(bye).status == 200
             else:
                 byes = len(trunk.received_requests("BYE"))
                 trunk_dialog = Dialog.for_callee(received_invite, answer.tag("To"))

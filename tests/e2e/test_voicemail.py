@@ -59,7 +59,10 @@ def alice(server: Server, voicemail: Phone) -> Iterator[Phone]:
     voicemail.server = at
     with Phone("alice", at) as phone:
         assert (
-            phone.send_authenticated("REGISTER", "", Credentials("alice", PASSWORD)).status == 200
+            phone.send_request_with_digest_auth(
+                "REGISTER", "", Credentials("alice", PASSWORD)
+            ).status
+            == 200
         )
         yield phone
 

@@ -11,8 +11,8 @@ from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.deadlines import (
     DialogTimerSettings,
-    next_check_time,
-    pings_due,
+    list_due_keepalive_requests,
+    next_dialog_timer_deadline,
     reason_to_end_call_now,
 )
 from proxy.dialog.decoded import decode_dialog_record, encode_dialog_record
@@ -58,9 +58,12 @@ def location_records(data: bytes) -> None:
         return
     if data[0] == FORMAT_VERSION_WITHOUT_STRINGS:
         assert form.highest_replication_version(data) > 0
-        assert form.expand_delta(data, KNOWN_RECORD) is None
+        assert form.rebuild_record_from_delta(data, KNOWN_RECORD) is None
         return
-    assert form.expand_delta(form.encode_delta(data, form.hash_static_fields(data)), data) == data
+    assert (
+        form.rebuild_record_from_delta(form.encode_delta(data, form.hash_static_fields(data)), data)
+        == data
+    )
     assert form.merge(data, bytes(bytearray(data))) is data
     pruned = form.copy_without_expired_entries(data, 1, 10**9, 5, 10**18)
     assert pruned is None or form.is_valid_body(pruned)
@@ -77,8 +80,10 @@ def dialog_records(data: bytes) -> None:
     json.dumps(build_cdr(record, record.variables))
     for now in (0, record.next_check_at, 2**32 - 1):
         reason_to_end_call_now(record, now, DialogTimerSettings())
-        pings_due(record, now, DialogTimerSettings())
-        record.next_check_at = min(next_check_time(record, now, DialogTimerSettings()), 2**32 - 1)
+        list_due_keepalive_requests(record, now, DialogTimerSettings())
+        record.next_check_at = min(
+            next_dialog_timer_deadline(record, now, DialogTimerSettings()), 2**32 - 1
+        )
     mark_byes_pending(record, EndReason.LIFETIME_TIMEOUT, 0)
     assert decode_dialog_record(record.key, encode_dialog_record(record)) == record
     for leg in record.callees:

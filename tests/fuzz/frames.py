@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import ClusterFrame, encode_frame, encode_records
-from proxy.cluster.merge import encode_live_record, encode_tombstone
+from proxy.cluster.merge import encode_non_tombstone_record, encode_tombstone
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
@@ -85,7 +85,11 @@ def dialog() -> bytes:
 
 RECORDS = [
     (1, b"alice@example.com", location()),
-    (3, b"1 192.0.2.1:5060", encode_live_record(WALL << 16, 1, b"payload", WALL // 1000 + 99)),
+    (
+        3,
+        b"1 192.0.2.1:5060",
+        encode_non_tombstone_record(WALL << 16, 1, b"payload", WALL // 1000 + 99),
+    ),
     (3, b"1 192.0.2.2:5060", encode_tombstone(WALL << 16, 1)),
 ]
 BODIES = {

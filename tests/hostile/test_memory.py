@@ -15,9 +15,9 @@ import pytest
 
 from loadtests.phones.mutations import (
     SipMessageFuzzer,
+    build_message_from_template,
     build_request_template,
     build_template_corpus,
-    instantiate_template,
 )
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address, parse_address
@@ -52,12 +52,12 @@ class Flood:
             if sent % (10 * BATCH) == 0:
                 caller_address = CALLER.hostport.decode()
                 self.send(
-                    instantiate_template(
+                    build_message_from_template(
                         build_request_template("REGISTER", "callee", caller_address, CONTACT),
                         self.number,
                     )
                 )
-            good = instantiate_template(rng.choice(self.templates), self.number)
+            good = build_message_from_template(rng.choice(self.templates), self.number)
             mutant = self.mutator.mutate(good, rng.choice(self.templates))
             watch(mutant)
             self.send(mutant)
@@ -109,7 +109,7 @@ def login(number: int) -> None:
 
 
 def phone(number: int) -> None:
-    RULES.allowed_methods(b"INVITE, X%d" % number)
+    RULES.allow_header_to_method_mask(b"INVITE, X%d" % number)
 
 
 @pytest.mark.compiled  # pure Python is too slow to reach the limits

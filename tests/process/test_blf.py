@@ -39,9 +39,9 @@ class Watcher(Phone):
         self.subscribes = [
             self.build_request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=lines) for uri in uris
         ]
-        self.send_authenticated()
+        self.send_request_with_digest_auth()
 
-    def send_authenticated(self) -> None:
+    def send_request_with_digest_auth(self) -> None:
         """Send or retransmit the latest SUBSCRIBEs, because a datagram may be lost."""
         for request in self.subscribes:
             self.send(request)
@@ -58,7 +58,7 @@ class Watcher(Phone):
             assert time.monotonic() < until, (self.states, self.statuses)
             data = self.receive_raw(1.0)
             if data is None:
-                self.send_authenticated()
+                self.send_request_with_digest_auth()
                 data = self.receive_raw(WAIT_TIMEOUT_S)
             assert data is not None, (self.states, self.statuses)
             packet = ReceivedSipMessage(data)

@@ -55,7 +55,9 @@ def fail2ban_regex(log: Path, output: str) -> list[str]:
 
 def register(server: Server, source: str, user: str, password: str) -> int:
     with Phone("alice", ("::1" if ":" in source else "127.0.0.1", server.port), source) as phone:
-        return phone.send_authenticated("REGISTER", "", Credentials(user, password)).status
+        return phone.send_request_with_digest_auth(
+            "REGISTER", "", Credentials(user, password)
+        ).status
 
 
 def provoke_failures(server: Server, http_port: int) -> list[str]:

@@ -86,7 +86,9 @@ def test_following_provider_guide_yields_working_calls(
         """Send a request with this password and return the final status."""
         with Phone(user, (machine.address, machine.port)) as phone:
             phone.contact = f"<sip:{user}@{handset.address}>"
-            return phone.send_authenticated(method, number, Credentials(user, password)).status
+            return phone.send_request_with_digest_auth(
+                method, number, Credentials(user, password)
+            ).status
 
     first.run_sections("Install", "Configure", "Start")
     north.expect("REGISTER")

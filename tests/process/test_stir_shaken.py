@@ -16,7 +16,7 @@ from loadtests.machine.shaken_pki import (
     ORIGID,
     CertificateRepository,
     build_revocation_list,
-    shaken_claims,
+    build_shaken_passport_claims,
 )
 from loadtests.phones.phone import Phone
 from tests.support.features.stir_shaken import (
@@ -74,7 +74,7 @@ class Node:
 
     def their_identity(self, url: str = "") -> str:
         return THEIR_SIGNER.sign_identity_header(
-            url or self.their_url, shaken_claims(CALLER, CALLEE, time.time())
+            url or self.their_url, build_shaken_passport_claims(CALLER, CALLEE, time.time())
         )
 
     def send_call(self, identity: str = "") -> str:

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.ports import find_free_port
-from loadtests.nodes.installed_versions import InstalledVersions
+from loadtests.nodes.installed_versions import InstalledSipherdVersions
 from loadtests.reliability.guessing import PasswordGuesser
 from proxy.errors import SipherdError
 from tests.process.cluster_harness import Pair, are_equal, has_binding, register, start_both
@@ -36,14 +36,14 @@ pytestmark = pytest.mark.compiled
 
 
 @pytest.fixture
-def programs(tmp_path: Path) -> InstalledVersions:
+def programs(tmp_path: Path) -> InstalledSipherdVersions:
     directory = tmp_path / "programs"
     directory.mkdir()
-    return InstalledVersions(directory)
+    return InstalledSipherdVersions(directory)
 
 
 @pytest.fixture
-def running(make_server: ServerFactory, programs: InstalledVersions) -> Iterator[Server]:
+def running(make_server: ServerFactory, programs: InstalledSipherdVersions) -> Iterator[Server]:
     """A server of version 1."""
     server = make_server(SETTINGS, "sip")
     programs.install("1")
@@ -259,7 +259,7 @@ algorithms = ["MD5"]
 
 @pytest.fixture
 def nodes_with_database(
-    pair: Pair, programs: InstalledVersions, tmp_path: Path
+    pair: Pair, programs: InstalledSipherdVersions, tmp_path: Path
 ) -> tuple[Server, Server]:
     """Two nodes, the first at version 1 with a database and digest authentication."""
     node, other = pair.node(1, pair.url(2)), pair.node(2, pair.url(1))

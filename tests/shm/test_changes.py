@@ -22,7 +22,7 @@ TABLE = 1
 
 
 def read_all(reader: TableChangeLogReader, now_ms: int = 0) -> list[TableChange]:
-    return reader.encode_unread_changes(1_000_000, now_ms)
+    return reader.read_next_changes(1_000_000, now_ms)
 
 
 @pytest.fixture
@@ -36,16 +36,16 @@ def test_reader_skips_its_own_change_only_if_it_is_next():
     for size, units in ((1, 1), (48, 1), (49, 2), (104, 2), (105, 3), (MAX_KEY_BYTES, 18)):
         key, other, ends = b"k" * size, TableChangeLogReader(ring), ring.head_position + units
         assert reader.skip_own_change(key, ring.append_change(1, key))
-        assert [change.key for change in other.encode_unread_changes(9, 0)] == [key]
+        assert [change.key for change in other.read_next_changes(9, 0)] == [key]
         assert other.position == ends
         assert reader.position == ring.last_appended_position == ends
     ends = ring.mark_lock_stripe_dirty(1, 1_023)
-    assert [change.lock_stripe_index for change in reader.encode_unread_changes(9, 0)] == [1_023]
+    assert [change.lock_stripe_index for change in reader.read_next_changes(9, 0)] == [1_023]
     assert reader.position == ends
     ring.append_change(1, b"another's")
     ends = ring.append_change(1, b"k")
     assert not reader.skip_own_change(b"k", ends)
-    assert [change.key for change in reader.encode_unread_changes(10, 0)] == [b"another's", b"k"]
+    assert [change.key for change in reader.read_next_changes(10, 0)] == [b"another's", b"k"]
 
 
 def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
@@ -91,7 +91,7 @@ def test_read_limit_leaves_remaining_changes_for_the_next_read(ring):
     reader = TableChangeLogReader(ring)
     for number in range(10):
         ring.append_change(TABLE, b"%d" % number)
-    assert len(reader.encode_unread_changes(3, 0)) == 3
+    assert len(reader.read_next_changes(3, 0)) == 3
     assert [change.key for change in read_all(reader)] == [b"%d" % n for n in range(3, 10)]
 
 
@@ -145,7 +145,7 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
 def test_only_unpublished_claims_can_be_skipped(ring):
     first = ring.arena.fetch_add_u64(4096, 1)  # simulate a writer that stopped after its claim
     second = ring.append_change(TABLE, b"k") - 1
-    assert [ring.skip_unpublished_entry(position) for position in (first, first, second)] == [
+    assert [ring.skip_incomplete_entry(position) for position in (first, first, second)] == [
         True,
         False,
         False,
@@ -174,7 +174,7 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
             table_changes += [
                 change
                 for now in range(2, 12)
-                for change in reader.encode_unread_changes(9, now * STALLED_WRITER_TIMEOUT_MS)
+                for change in reader.read_next_changes(9, now * STALLED_WRITER_TIMEOUT_MS)
             ]
             assert not reader.has_missed_changes
             stripe = table.hash_key(key) & table.lock_stripe_mask
@@ -199,7 +199,7 @@ def test_concurrent_writers_lose_no_changes():
     changes_by_reader: list[list[TableChange]] = [[], []]
     while pids:
         for changes, reader in zip(changes_by_reader, readers, strict=True):
-            changes += reader.encode_unread_changes(500, 0)
+            changes += reader.read_next_changes(500, 0)
         pids = [pid for pid in pids if os.waitpid(pid, os.WNOHANG) == (0, 0)]
     for changes, reader in zip(changes_by_reader, readers, strict=True):
         changes += read_all(reader)
@@ -221,8 +221,7 @@ def test_stopped_writers_and_fast_wraps_never_yield_corrupt_entries(ring):
             os.kill(pids[iteration % 2], signal.SIGSTOP)
             for _ in range(50):
                 assert all(
-                    change.key == b"x" * 90
-                    for change in reader.encode_unread_changes(64, iteration)
+                    change.key == b"x" * 90 for change in reader.read_next_changes(64, iteration)
                 )
                 if reader.has_missed_changes:
                     reader.skip_to_ring_head()
@@ -240,7 +239,11 @@ def test_ring_tracks_which_readers_are_sleeping(ring):
     assert not ring.request_reader_wakeup(0, reader.position)
     assert not ring.is_reader_sleeping(0)
     ring.set_processed_position(0, 77)
-    assert (ring.processed_position(0), ring.processed_position(1), ring.is_reader_sleeping(1)) == (
+    assert (
+        ring.position_processed_by_reader(0),
+        ring.position_processed_by_reader(1),
+        ring.is_reader_sleeping(1),
+    ) == (
         77,
         0,
         False,
@@ -252,7 +255,7 @@ def test_invalid_ring_size_reader_and_position_are_rejected(ring):
         with pytest.raises(ShmError, match="power of two"):
             ChangeLogRingBuffer.create(slot_count=units)
     with pytest.raises(ShmError, match="no reader 4"):
-        ring.processed_position(4)
+        ring.position_processed_by_reader(4)
     first = ring.head_position
     for _ in range(65):
         ring.append_change(TABLE, b"k")

@@ -155,7 +155,7 @@ def test_reader_unlinks_a_record_whose_length_exceeds_its_page(table, length):
     keys = colliding_keys(table, 2)
     for key in keys:
         assert table.commit(key, 0, b"payload", 1, 1)
-    second = table.slabs.follow_slot_pointer(table.bucket_head_offset(table.hash_key(keys[1])))
+    second = table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(keys[1])))
     table.arena.put_u32(second + layout.PAYLOAD_LENGTH_OFFSET, length)
     assert table.read_with_cas_token(keys[1]) == (None, 0)
     assert table.commit(keys[1], 0, b"anew", 1, 1)

@@ -12,8 +12,8 @@ from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import (
     EVENT_HEADER_BYTES,
     EventRing,
+    hash_search_term_to_bucket,
     normalize_search_term,
-    search_index_bucket,
 )
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
 from tests.support.shm.processes import crash_points
@@ -68,7 +68,9 @@ def test_name_lookup_ignores_case_and_notation():
     names = (b"az", b"aZ", b"AZ@example.com", b"4930222", b"+4930222", b"2001:db8::7")
     for name in names:
         assert history.search(name, 9) == [event]
-        assert search_index_bucket(name) == search_index_bucket(normalize_search_term(name))
+        assert hash_search_term_to_bucket(name) == hash_search_term_to_bucket(
+            normalize_search_term(name)
+        )
 
 
 def test_newest_event_evicts_the_oldest():
@@ -110,10 +112,10 @@ def test_ring_capacity_does_not_depend_on_previous_contents(size, expected_count
         ring.append(body, 0, 0, 0, 0)
     results, position = [], ring.oldest_position()
     while position:
-        results.append(ring.read_body(position)[0])
+        results.append(ring.read_event_body(position)[0])
         position = ring.position_of_next_event(position)
     assert results == [*range(6 - expected_count, 6)]
-    assert ring.read_body(ring.oldest_position() - ring.capacity_bytes) == b"", (
+    assert ring.read_event_body(ring.oldest_position() - ring.capacity_bytes) == b"", (
         "overwritten on the previous lap of the ring"
     )
 
@@ -130,7 +132,8 @@ def test_wrapping_event_evicts_all_events_it_overlaps():
         )
     third = ring.oldest_position()
     assert [
-        set(ring.read_body(position)) for position in (third, ring.position_of_next_event(third))
+        set(ring.read_event_body(position))
+        for position in (third, ring.position_of_next_event(third))
     ] == [
         {2},
         {3},

@@ -13,7 +13,7 @@ from proxy.shm import inbox as rings
 from proxy.shm import layout
 from proxy.shm.inbox import InterProcessQueue
 from tests.support.shm.processes import crash_points, spawn, wait
-from workers.system.wakeups import wake_inbox_owner
+from workers.system.wakeups import wake_process_reading_inbox
 
 Message = tuple[int, bytes, int, bytes]
 
@@ -207,7 +207,7 @@ def test_no_wake_up_is_lost_between_processes():
         for number in range(each):
             while not inbox.push(producer, b"address", number, b"x" * (number % 500)):
                 os.sched_yield()
-            wake_inbox_owner(inbox, wake)
+            wake_process_reading_inbox(inbox, wake)
 
     pids = [spawn(lambda producer=producer: produce(producer)) for producer in range(producers)]
     poll = select.poll()

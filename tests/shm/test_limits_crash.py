@@ -53,7 +53,7 @@ def assert_consistent(pipes: RateLimitTable) -> bool:
     """Assert that names, entries and the count agree after the lock has been taken once."""
     names = [pipe.name for pipe in rate_limit_admin.list_pipes(pipes, NOW)]
     assert len(set(names)) == len(names) == pipes.limiter_count
-    assert all(pipes.find_pipe_offset(name) for name in names)
+    assert all(pipes.find_limiter_offset(name) for name in names)
     return True
 
 

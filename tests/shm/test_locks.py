@@ -132,7 +132,7 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
         (lambda path: LocationTable.create(path, 64), lambda it: it.commit(b"a", 0, b"b", 1, 1)),
         (
             lambda path: NonceTable.create(path, 1, 1, 0),
-            lambda it: it.record_use(7, 1, 1, 1, 1) == 0,
+            lambda it: it.check_and_record_nonce_count(7, 1, 1, 1, 1) == 0,
         ),
         (
             lambda path: SharedDatabaseTableCache.create(path, 1, 99),

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from proxy.shm.event_file import MIN_FILE_BYTES
-from proxy.shm.event_ring import search_index_bucket
+from proxy.shm.event_ring import hash_search_term_to_bucket
 from proxy.shm.outbox import EventOutbox
 from tests.support.shm.processes import crash_points
 
@@ -23,7 +23,7 @@ def numbers(outbox: EventOutbox, limit: int = 100_000) -> list[int]:
 def test_events_stay_queued_in_order_until_accepted():
     outbox = EventOutbox.create(None, MIN_FILE_BYTES)
     assert [add(outbox, number) for number in (55, 68, 55, 9)] == [True, True, False, True]
-    assert search_index_bucket(b"%032x" % 55) == search_index_bucket(b"%032x" % 68)
+    assert hash_search_term_to_bucket(b"%032x" % 55) == hash_search_term_to_bucket(b"%032x" % 68)
     assert [(event.sequence_number, int(event.id, 16)) for event in outbox.pending_events(2)] == [
         (1, 55),
         (2, 68),
@@ -52,7 +52,7 @@ def test_unread_events_are_limited_by_the_file_size(tmp_path):
     assert remaining == numbers(writer), "the reader's position has been overwritten"
     assert os.stat(path).st_size == MIN_FILE_BYTES
     larger = EventOutbox.create(None, 2 * MIN_FILE_BYTES)
-    larger.copy_from(writer)
+    larger.copy_events_from(writer)
     assert (larger.newest_sequence_number, larger.last_delivered_sequence, numbers(larger)) == (
         9_000,
         51,
@@ -68,7 +68,7 @@ def test_larger_outbox_continues_from_the_old_one(tmp_path, accepted, is_found_a
     before.last_delivered_sequence, before.queueing_watermark_ms = accepted, 77
     EventOutbox.create(path, 2 * MIN_FILE_BYTES).close()
     larger = EventOutbox.open_exclusive(path)
-    larger.copy_from(before)
+    larger.copy_events_from(before)
     for number in range(4, 7):
         if is_found_again:
             larger.close()

@@ -50,7 +50,7 @@ def test_lookups_stay_short_under_name_churn():
             == REQUEST_ADMITTED
         )
         assert all(
-            pipes.find_pipe_offset(b"%d" % index) for index in range(max(number - 31, 0), number)
+            pipes.find_limiter_offset(b"%d" % index) for index in range(max(number - 31, 0), number)
         )
     assert unused_tags(pipes) > pipes.hash_index_slot_count // 8
     assert pipes.remove_idle_pipes(now + 4_000_000) == 32
@@ -125,7 +125,7 @@ def test_pipe_is_kept_and_replicated_while_its_count_is_nonzero(algorithm, last_
     pipes = make(1, TIMING._replace(idle_expiry_ms=1))
     for ms in (500, *[last_ms] * 20):
         assert pipes.check_request(b"p", 99, algorithm, START + ms) == REQUEST_ADMITTED
-    entry, now = pipes.find_pipe_offset(b"p"), START + last_ms
+    entry, now = pipes.find_limiter_offset(b"p"), START + last_ms
     while count := pipes.recently_admitted_count(entry, algorithm, now):
         assert (
             pipes.remove_idle_pipes(now),

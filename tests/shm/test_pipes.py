@@ -145,7 +145,7 @@ def test_limit_is_per_second_by_default():
     ):
         name = b"%d" % algorithm
         assert sum(pipes.check_request(name, 3, algorithm, START) for _ in range(40)) == admitted
-    assert pipes.scale_limit_to_interval(bounds.MAX_RATE_LIMIT_REQUEST_COUNT) == 2**32 - 1, (
+    assert pipes.requests_allowed_per_interval(bounds.MAX_RATE_LIMIT_REQUEST_COUNT) == 2**32 - 1, (
         "capped at the largest counter value"
     )
 
@@ -340,7 +340,7 @@ def test_counts_with_an_impossible_timestamp_are_ignored(algorithm):
     """Corrupt counts must not block a pipe."""
     pipes = make()
     pipes.check_request(b"p", 1, algorithm, START)
-    entry = pipes.find_pipe_offset(b"p")
+    entry = pipes.find_limiter_offset(b"p")
     for at in range(
         entry + rate_limit_layout.OFFERED_REQUEST_COUNTS_OFFSET, entry + pipes.entry_bytes, 8
     ):
@@ -581,7 +581,7 @@ def test_idle_pipe_is_not_listed_as_busy():
         pipes, b"quiet", 5, ALGORITHM_SLOT_BASED_TAILDROP, 0
     )
     pipes.check_request(b"busy", 5, ALGORITHM_SLOT_BASED_TAILDROP, START)
-    assert pipes.active_limiter_offsets(START) == [pipes.find_pipe_offset(b"busy")]
+    assert pipes.active_limiter_offsets(START) == [pipes.find_limiter_offset(b"busy")]
     assert pipes.active_limiter_offsets(START + 60_000) == []
 
 

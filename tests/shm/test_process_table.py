@@ -187,7 +187,7 @@ def test_first_timed_run_is_due_regardless_of_uptime():
     runs = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 4), 3)
     results = []
     for now_ms in (5_000, 64_999, 65_000):
-        results.append(runs.try_begin_run(b"work", 60_000, now_ms, lambda row: True))
+        results.append(runs.try_begin_task_run(b"work", 60_000, now_ms, lambda row: True))
         runs.end_run(b"work")
     assert results == [True, False, True]
 
@@ -280,8 +280,8 @@ def tag_state(page: SharedClusterState, tag: bytes) -> tuple[object, ...]:
     """Return the full state of a sharing tag, including whose contacts node 3 acts for."""
     responsibilities = (
         page.is_sharing_tag_active_here(tag),
-        page.is_this_node_responsible(tag, 3),
-        page.is_this_node_responsible(tag, 1),
+        page.is_this_node_responsible_for_record(tag, 3),
+        page.is_this_node_responsible_for_record(tag, 1),
     )
     return (
         page.has_sharing_tag(tag),
@@ -314,7 +314,7 @@ def test_sharing_tag_is_active_or_backup_per_epoch():
     assert len(changes) == 3, "each change is detectable"
     for tag, epoch, error in ((b"gone", 1, "gone"), (b"vip", HIGHEST + 1, "epoch")):
         with pytest.raises(ShmError, match=error):
-            page.set_sharing_tag_state(tag, epoch, active=True)
+            page.set_sharing_tag_state(tag, epoch, is_active=True)
 
 
 def test_tombstone_cutoff_and_incarnation_round_trip():
@@ -328,14 +328,14 @@ def test_tombstone_cutoff_and_incarnation_round_trip():
 
 def test_sync_state_is_per_cluster():
     page = SharedClusterState.create(None, 1, clusters=(1, 65_535))
-    page.set_synced(65_535, True)
+    page.set_node_in_sync_with_cluster(65_535, True)
     assert SharedClusterState.from_shared_memory(page.arena, 1, (), (1, 65_535)).is_synced(65_535)
     assert not page.is_synced(1)
     assert not page.is_synced(9)
-    page.set_synced(65_535, False)
+    page.set_node_in_sync_with_cluster(65_535, False)
     assert not page.is_synced(65_535)
     with pytest.raises(ShmError, match="no cluster 9"):
-        page.set_synced(9, True)
+        page.set_node_in_sync_with_cluster(9, True)
 
 
 def test_number_of_tags_and_clusters_is_limited():
@@ -343,9 +343,9 @@ def test_number_of_tags_and_clusters_is_limited():
     clusters = range(1, MAX_CLUSTERS_PER_NODE + 1)
     page = SharedClusterState.create(None, 1, tags, clusters)
     for number, tag in enumerate(tags):
-        page.set_sharing_tag_state(tag.encode(), number + 1, active=number % 2 == 0)
+        page.set_sharing_tag_state(tag.encode(), number + 1, is_active=number % 2 == 0)
     for number in clusters:
-        page.set_synced(number, number % 2 == 0)
+        page.set_node_in_sync_with_cluster(number, number % 2 == 0)
     assert [page.version_of_sharing_tag(tag.encode()) for tag in tags] == list(
         range(1, MAX_SHARING_TAGS + 1)
     )
@@ -363,9 +363,9 @@ def test_number_of_tags_and_clusters_is_limited():
 
 def test_crash_in_set_tag_leaves_the_old_or_the_new_state():
     page = SharedClusterState.create(None, 1, ("vip",))
-    page.set_sharing_tag_state(b"vip", 5, active=True)
+    page.set_sharing_tag_state(b"vip", 5, is_active=True)
     for kill in crash_points(1):
-        page.set_sharing_tag_state(b"vip", 5, active=True)
+        page.set_sharing_tag_state(b"vip", 5, is_active=True)
         kill(page.set_sharing_tag_state, b"vip", 6, False)
         assert (page.version_of_sharing_tag(b"vip"), page.is_sharing_tag_active_here(b"vip")) in {
             (5, True),

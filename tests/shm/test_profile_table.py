@@ -12,7 +12,7 @@ import pytest
 from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.shm.arena import hash64
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.profile_counts import ProfileCountTracker
+from proxy.shm.profile_counts import DialogProfileCountChangeDetector
 from proxy.shm.profile_table import DIALOG_COUNT_OFFSET, PROFILE_ENTRY_BYTES, DialogProfileTable
 from tests.support.shm.processes import crash_points, killed_at, sum_in_parallel
 
@@ -368,7 +368,7 @@ def dialog_id(number: int) -> bytes:
 
 def test_only_changed_counts_are_reported():
     table = DialogProfileTable.create(None, 256, 256)
-    counts = ProfileCountTracker(table)
+    counts = DialogProfileCountChangeDetector(table)
     table.store_peer_dialog_count(b"p\0c", 2, 1, 7, STARTED_AT + 10, STARTED_AT)
     assert (counts.changed_dialog_counts(), counts.used_profile_entry_count) == ({}, 1), (
         "a peer's members are not counted as local"
@@ -398,7 +398,7 @@ def test_changes_in_first_and_last_group_slot_are_reported():
     key_by_slot = {table.hash_profile_key(key) % table.profile_entry_capacity: key for key in keys}
     for slot in (0, table.profile_entry_capacity - 1):
         assert table.add_dialog_within_limit(key_by_slot[slot], dialog_id(slot), 1, 0, STARTED_AT)
-    assert ProfileCountTracker(table).changed_dialog_counts() == {
+    assert DialogProfileCountChangeDetector(table).changed_dialog_counts() == {
         key_by_slot[0]: 1,
         key_by_slot[table.profile_entry_capacity - 1]: 1,
     }
@@ -407,7 +407,7 @@ def test_changes_in_first_and_last_group_slot_are_reported():
 def test_reported_changes_match_a_model_under_random_operations():
     rng = random.Random(5)
     table = DialogProfileTable.create(None, 256, 1_024, hash_seed=1)
-    counts = ProfileCountTracker(table)
+    counts = DialogProfileCountChangeDetector(table)
     members: dict[bytes, set[int]] = {}
     reported: dict[bytes, int] = {}
     for number in range(4_000):

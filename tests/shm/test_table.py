@@ -17,7 +17,7 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.shm.change_reader import TableChangeLogReader, make_change_log_entry
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.earliest_expiry import earliest_expiry
+from proxy.shm.earliest_expiry import scan_for_earliest_record_expiry
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import check_hash_table_consistency, check_table_file, reclaim_leaked_slots
 from proxy.shm.shared_byte_string import SharedByteString
@@ -189,7 +189,7 @@ def test_every_kind_of_scan_visits_each_record_once(make_table, limit):
     expected = sorted((key, b"%d" % bucket) for bucket, key in keys.items())
     stripes = map(table.records_in_lock_stripe, range(table.lock_stripe_mask + 1))
     assert sorted(chain(*iter_batches(table.scan, limit))) == sorted(chain(*stripes)) == expected
-    assert min(iter_batches(partial(earliest_expiry, table), limit)) == 0
+    assert min(iter_batches(partial(scan_for_earliest_record_expiry, table), limit)) == 0
     for now in (99, last):
         due = chain(*iter_batches(partial(table.scan_expired, now), limit))
         assert sorted(due) == sorted(keys[bucket] for bucket in range(last - now, last + 1))
@@ -226,9 +226,11 @@ def test_each_kind_of_commit_reports_its_change_ring_position(table):
 def test_earliest_expiry_is_found_in_the_middle_of_a_chain(table):
     for key, expires_at in zip(colliding_keys(table, 3), (9, 7, 8), strict=True):
         assert table.commit(key, 0, b"v", expires_at, 1)
-    assert earliest_expiry(table, 0, 999) == (7, 0)
+    assert scan_for_earliest_record_expiry(table, 0, 999) == (7, 0)
     table.arena.put_u32(table.bucket_head_offset(9), 0xFFFFFFF0)
-    assert earliest_expiry(table, 0, 999) == (0, 0), "a damaged chain is swept at once"
+    assert scan_for_earliest_record_expiry(table, 0, 999) == (0, 0), (
+        "a damaged chain is swept at once"
+    )
 
 
 def test_table_survives_close_and_attach(tmp_path):
@@ -251,7 +253,7 @@ def test_table_survives_close_and_attach(tmp_path):
         assert (again.count, again.total_item_count) == (500, 1000)
         assert again.read_with_cas_token(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
-        header = layout.read_header(
+        header = layout.read_shared_file_header(
             again.arena, again.FILE_TYPE_TAG, layout.TABLE_LAYOUT_DESCRIPTION
         )
         assert header[1:5] == (3, 5, boot, False)
@@ -423,8 +425,8 @@ def test_check_reports_a_duplicate_key(table):
     keys = colliding_keys(table, 2)
     for key in keys:
         put(table, key, b"payload")
-    newer = table.slabs.follow_slot_pointer(table.bucket_head_offset(table.hash_key(keys[0])))
-    older = table.slabs.follow_slot_pointer(newer + layout.SLOT_NEXT_LINK_OFFSET)
+    newer = table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(keys[0])))
+    older = table.slabs.read_slot_pointer(newer + layout.SLOT_NEXT_LINK_OFFSET)
     record = table.arena.copy(
         older + layout.SLOT_CHECKSUM_OFFSET, layout.SLOT_SIZES[0] - layout.SLOT_CHECKSUM_OFFSET
     )
@@ -437,7 +439,7 @@ def test_check_reports_a_duplicate_key(table):
 def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     (key,) = colliding_keys(table, 1)
     put(table, key, b"payload")
-    live = table.slabs.follow_slot_pointer(table.bucket_head_offset(table.hash_key(key)))
+    live = table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(key)))
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
         table.arena.put_u32(
@@ -579,7 +581,7 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
     keys = colliding_keys(table, 3, 2_000)
     for key in keys:
         put(table, key, b"old")
-    last = table.slabs.follow_slot_pointer(table.bucket_head_offset(table.hash_key(keys[0])))
+    last = table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
         last + layout.SLOT_NEXT_LINK_OFFSET,
         (last + leads) >> layout.SHIFT_FROM_SLOT_LINK_TO_FILE_OFFSET,
@@ -588,7 +590,7 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
     table.enable_change_log(ring, 5)
     reader = TableChangeLogReader(ring)
     assert not reads(table, keys[0])
-    assert reader.encode_unread_changes(9, 0) == [
+    assert reader.read_next_changes(9, 0) == [
         make_change_log_entry(5, b"", table.hash_key(keys[0]) & table.lock_stripe_mask)
     ]
     assert [table.read_with_cas_token(key)[0] for key in keys] == [None, None, left]

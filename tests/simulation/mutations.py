@@ -55,7 +55,7 @@ def _merge_last_arrival_wins(
     self: MemoryStore, table: int, key: bytes, body: bytes, cutoffs: object
 ) -> bytes | None:
     codec, local_body = self.record_codec_by_table_id[table], self.records.get((table, key))
-    full_body = codec.expand_delta(body, local_body)
+    full_body = codec.rebuild_record_from_delta(body, local_body)
     codec.last_merge_mixed_local_and_peer = False
     self.record_body_before_last_merge = local_body
     if full_body is None:

@@ -140,7 +140,9 @@ class Node:
             self.write_destination(key, merge.encode_tombstone(version, self.number))
         else:
             payload = b"%d" % int(3 * self.rng.random())
-            self.write_destination(key, merge.encode_live_record(version, self.number, payload))
+            self.write_destination(
+                key, merge.encode_non_tombstone_record(version, self.number, payload)
+            )
         return version
 
     def write_destination(self, key: bytes, body: bytes) -> None:

@@ -114,31 +114,31 @@ def test_many_invalid_lines_do_not_block_later_cdrs(url, engine, rows, make_node
 def test_read_position_follows_rotated_and_truncated_files(tmp_path: Path) -> None:
     file = tmp_path / "cdr"
     old, new = tmp_path / "cdr.1", tmp_path / "cdr"
-    assert CdrFileReader(file).read_after(None) == ([], None)
+    assert CdrFileReader(file).read_next_cdr_batch(None) == ([], None)
     old.write_text('{"did": "a"}\nno\n7\n{ }\n{"did": "b"}\n{"did": "half')
-    cdrs, position = CdrFileReader(file).read_after(None)
+    cdrs, position = CdrFileReader(file).read_next_cdr_batch(None)
     assert ([cdr["did"] for cdr in cdrs], position) == (["a", "b"], CdrFilePosition("a", 35))
-    assert CdrFileReader(file).read_after(position) == ([], position)
+    assert CdrFileReader(file).read_next_cdr_batch(position) == ([], position)
     (tmp_path / "cdr.2.gz").write_bytes(b"\x1f\x8b")
     new.write_text('{"did": "half"}\n')
-    cdrs, position = CdrFileReader(file).read_after(position)
+    cdrs, position = CdrFileReader(file).read_next_cdr_batch(position)
     assert ([cdr["did"] for cdr in cdrs], position) == (["half"], CdrFilePosition("half", 16))
-    assert CdrFileReader(file).read_after(CdrFilePosition("gone", 99))[1] == CdrFilePosition(
-        "a", 35
-    )
+    assert CdrFileReader(file).read_next_cdr_batch(CdrFilePosition("gone", 99))[
+        1
+    ] == CdrFilePosition("a", 35)
 
 
 def test_reader_continues_in_a_file_that_was_compressed_meanwhile(tmp_path: Path) -> None:
     lines = [b'{"did": "%d"}\n' % number for number in range(1_300)]
     reader = CdrFileReader(tmp_path / "cdr")
     reader.path.write_bytes(b"".join(lines[:2]))
-    cdrs, position = reader.read_after(None)
+    cdrs, position = reader.read_next_cdr_batch(None)
     reader.path.unlink()
     (tmp_path / "cdr.2.gz").write_bytes(gzip.compress(b"".join(lines[:-1])))
     os.utime(tmp_path / "cdr.2.gz", (1, 1))
     (tmp_path / "cdr.1").write_bytes(lines[-1])
     for _ in range(5):
-        batch, position = reader.read_after(position)
+        batch, position = reader.read_next_cdr_batch(position)
         cdrs += batch
     assert [cdr["did"] for cdr in cdrs] == [str(number) for number in range(1_300)]
 
@@ -148,7 +148,7 @@ def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
         (tmp_path / f"cdr.{number}").write_text(f'{{"did": "{number}"}}\n')
         # logrotate numbering: higher is older
         os.utime(tmp_path / f"cdr.{number}", (9 - number, 9 - number))
-    cdrs, _ = CdrFileReader(tmp_path / "cdr").read_after(None)
+    cdrs, _ = CdrFileReader(tmp_path / "cdr").read_next_cdr_batch(None)
     assert [cdr["did"] for cdr in cdrs] == ["2"]
 
 
@@ -165,6 +165,6 @@ def test_unrelated_files_neither_block_nor_duplicate_cdrs(tmp_path, monkeypatch)
     position, calls = None, ""
     for _ in range(5):
         with without_root_privileges():
-            cdrs, position = CdrFileReader(Path("cdr")).read_after(position)
+            cdrs, position = CdrFileReader(Path("cdr")).read_next_cdr_batch(position)
         calls += "".join(cdr["did"] for cdr in cdrs)
     assert calls == "abcde"

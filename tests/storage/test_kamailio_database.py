@@ -236,7 +236,10 @@ def test_same_rows_give_same_routing_after_db_commands(
     assert 500 < contact["Expires"] <= 600
     with Phone("alice", ("127.0.0.1", node.port)) as phone:
         assert (
-            phone.send_authenticated("REGISTER", "", Credentials("alice", "secret")).status == 200
+            phone.send_request_with_digest_auth(
+                "REGISTER", "", Credentials("alice", "secret")
+            ).status
+            == 200
         )
 
 
@@ -271,7 +274,7 @@ def test_sha_256_hash_in_ha1_is_offered_and_accepted(kamailio_url, make_node):
     (node.directory / "policy.py").write_text(POLICY)
     with Phone("alice", ("127.0.0.1", node.start().port)) as phone:
         credentials = Credentials("alice", "secret")
-        assert phone.send_authenticated("REGISTER", "", credentials).status == 200
+        assert phone.send_request_with_digest_auth("REGISTER", "", credentials).status == 200
 
 
 @only_on("sqlite")

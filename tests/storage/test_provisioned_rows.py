@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import text
 
 from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
-from proxy.storage.row_messages import decode_database_sync_message, encode_sync_response
+from proxy.storage.row_messages import decode_database_sync_message, encode_database_sync_response
 from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
 from tests.support.storage.sharing import LOG
@@ -57,7 +57,7 @@ class Node:
     def pull_from(self, other: Node) -> None:
         first = 0
         while True:
-            message = encode_sync_response(
+            message = encode_database_sync_response(
                 1, other.rows.build_sync_response(first, self.rows.record_index.bucket_checksums)
             )
             response: Any = decode_database_sync_message(message)[2]

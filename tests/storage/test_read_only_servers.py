@@ -19,7 +19,7 @@ from tests.storage.conftest import only_on
 from workers.runtime.logs import Log
 from workers.settings.database_url import parse_database_url
 from workers.storage.database import Database
-from workers.storage.setup import upgrade_tables, writable_urls
+from workers.storage.setup import filter_writable_database_urls, upgrade_tables
 from workers.testing.fake_worker import RecordingLog
 
 pytestmark = pytest.mark.compiled
@@ -86,7 +86,7 @@ def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_
     assert second.execute_sql("SELECT count(*) FROM notes", "sip") == "9\n"
     assert node.log.count("rows loaded") == 2, "once from each primary"
     assert database.fetch_rows(text("SELECT inet_server_port()")) == [(second.port,)]
-    assert list(writable_urls(urls)) == urls[1:]
+    assert list(filter_writable_database_urls(urls)) == urls[1:]
     assert upgrade_tables(urls[0]) == ["skipped, because the server is read-only"]
 
     second.stop()
@@ -116,7 +116,7 @@ def test_read_only_mariadb_is_not_written_even_by_a_privileged_user(
         assert (len(rows("SELECT * FROM location")), rows("SELECT * FROM notes")) == (1, [])
         assert node.ctl("db_status")["databases"][0]["error"] == "the server is read-only"
         with pytest.raises(SipherdError, match="is read-only"):
-            list(writable_urls([url]))
+            list(filter_writable_database_urls([url]))
     finally:
         mariadb.execute_sql("SET GLOBAL read_only = 0")
     wait_for(lambda: len(rows("SELECT * FROM location")) == 2)

@@ -25,7 +25,7 @@ from workers.storage.database import Database
 from workers.storage.gateway_tables import GatewayTableLoader
 from workers.storage.setup import create_tables, run_in_db_transaction
 from workers.testing.policy_kit import PolicyKit
-from workers.udp.revision import WorkerConfigRevision
+from workers.udp.revision import PreparedWorkerConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 CODE_PATHS = (
@@ -78,7 +78,7 @@ def reloads(context: ChildProcessContext) -> None:  # noqa: F811
     directory.mkdir()
     node = AuthWorld(directory)
     context.listeners = node.listeners
-    WorkerConfigRevision(context, node.script).apply(node.worker, IDLE_LOOP)
+    PreparedWorkerConfig(context, node.script).apply_to_worker(node.worker, IDLE_LOOP)
 
 
 def reads_a_row(context: ChildProcessContext) -> None:  # noqa: F811
@@ -87,7 +87,7 @@ def reads_a_row(context: ChildProcessContext) -> None:  # noqa: F811
     row = "INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:192.0.2.50')"
     run_in_db_transaction(url, lambda connection: [str(connection.exec_driver_sql(row).rowcount)])
     tables = GatewayTableLoader(context, [Database(url, context.log)])
-    tables.request_load(None)  # type: ignore[arg-type]
+    tables.on_reload_requested(None)  # type: ignore[arg-type]
     tables.start_load_if_due(0.0)
     assert tables._thread is not None
     tables._thread.join()

@@ -8,7 +8,7 @@ import sys
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from workers.cli.command_line import run_command
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
-from workers.system.pure_python import select_compiled_or_source
+from workers.system.pure_python import use_pure_python_unless_fully_compiled
 
 # raised by Rust extension modules when out of memory; not importable
 RUST_PANIC_EXCEPTION_NAME = "PanicException"
@@ -17,7 +17,7 @@ EXIT_INTERRUPTED = 130  # shell convention for SIGINT
 
 def main() -> None:
     """Run the command line; report expected errors as a message and an exit status."""
-    select_compiled_or_source()
+    use_pure_python_unless_fully_compiled()
     try:
         try:
             raise SystemExit(run_command(sys.argv[1:]))

@@ -210,7 +210,7 @@ def check_config_and_policy(config: Path) -> None:
     from workers.settings.cluster_rules import find_cluster_config_warnings
     from workers.settings.file_access import missing_hold_music_warnings, unreadable_file_warnings
     from workers.settings.node import guessable_secret_warnings
-    from workers.settings.stir import stir_warnings
+    from workers.settings.stir import find_stir_config_warnings
     from workers.supervisor.sockets import is_local_address
 
     all_warnings = [
@@ -218,7 +218,7 @@ def check_config_and_policy(config: Path) -> None:
         *find_cluster_config_warnings(settings),
         *script_config_warnings(script, file, settings),
         *missing_hold_music_warnings(settings),
-        *stir_warnings(settings.stir, time.time()),
+        *find_stir_config_warnings(settings.stir, time.time()),
     ]
     for warning in (*all_warnings, *unreadable_file_warnings(settings)):
         print(f"{config}: {warning}.")
@@ -586,9 +586,9 @@ def _list_provisioned_rows(config: Config) -> list[str]:
 
 def _writable_urls(config: Config) -> Iterator[str]:
     """Yield the URLs of the SQL databases, without standbys and other read-only servers."""
-    from workers.storage.setup import writable_urls
+    from workers.storage.setup import filter_writable_database_urls
 
-    return writable_urls(config.storage.sql_urls)
+    return filter_writable_database_urls(config.storage.sql_urls)
 
 
 def _first_sql_url(config: Config) -> str:

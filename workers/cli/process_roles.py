@@ -15,7 +15,7 @@ _CLUSTERER_SHUTDOWN_GRACE_S = 4.0  # the last changes must be replicated to othe
 _MAX_COMMAND_DURATION_S = 30.0  # ds_reload waits for a read that began after it
 
 
-def build_child_specs(config: Config) -> list[ChildProcessSpec]:
+def build_child_process_specs(config: Config) -> list[ChildProcessSpec]:
     """Return the specifications of all child processes that the supervisor starts on this node.
 
     The SIP workers come last, so that more of them can be added without changing the position of

@@ -156,7 +156,7 @@ def _print_ctl_help(subject: str) -> int:
     return 0
 
 
-def format_help_by_topic(texts: dict[str, str], width: int) -> Iterator[str]:
+def format_help_by_topic(help_text_by_command: dict[str, str], width: int) -> Iterator[str]:
     """Yield lines that list the commands under their topics, wrapped to `width`."""
     from workers.control.commands import commands_by_topic
 
@@ -164,7 +164,9 @@ def format_help_by_topic(texts: dict[str, str], width: int) -> Iterator[str]:
         if number:
             yield ""
         yield f"{topic}:"
-        yield from format_help_lines({_COLUMN_GAP + name: texts[name] for name in names}, width)
+        yield from format_help_lines(
+            {_COLUMN_GAP + name: help_text_by_command[name] for name in names}, width
+        )
 
 
 def format_help_lines(texts: dict[str, str], width: int) -> Iterator[str]:

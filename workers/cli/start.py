@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from proxy.errors import ConfigError, ExitStatus, SipherdError
-from workers.cli.process_roles import build_child_specs
+from workers.cli.process_roles import build_child_process_specs
 from workers.runtime.child import ChildProcessSpec, set_process_title
 from workers.settings.file import load_config
 from workers.settings.policy_script import run_script
@@ -51,7 +51,7 @@ def run(file: Path) -> int:
 def start_server(config: Config) -> int:
     """Run the server with `config` and return the exit status."""
     require_compiled_modules(config)
-    return run_supervisor(config, build_child_specs(config))
+    return run_supervisor(config, build_child_process_specs(config))
 
 
 def run_supervisor(config: Config, specs: list[ChildProcessSpec]) -> int:

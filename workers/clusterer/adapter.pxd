@@ -4,7 +4,7 @@ from proxy.versions.record_codec cimport RecordCodec
 from proxy.shm.table cimport SharedHashTable
 
 
-cdef class ReplicationAdapter:
+cdef class TableReplicationAdapter:
     cdef readonly int table_id
     cdef readonly SharedHashTable table
     cdef readonly RecordCodec codec

@@ -6,7 +6,7 @@ from proxy.shm.table import SharedHashTable
 from proxy.versions.record_codec import RecordCodec
 
 
-class ReplicationAdapter:
+class TableReplicationAdapter:
     """Base class through which cluster replication reads and writes one shared memory table.
 
     By default, records are sent to peers exactly as they are stored.
@@ -49,7 +49,7 @@ class ReplicationAdapter:
         """
         raise NotImplementedError
 
-    def on_records_merged(self, key: bytes, local: bytes, remote: bytes) -> None:
+    def on_records_merged(self, key: bytes, local_record: bytes, peer_record: bytes) -> None:
         """Hook called after a peer's record was merged with the local one and stored.
 
         It is only called if the result contains parts of both records.

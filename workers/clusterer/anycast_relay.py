@@ -15,7 +15,7 @@ from workers.runtime.anycast_messages import (
     AnycastDatagram,
 )
 from workers.runtime.internal_messages import get_worker_inbox, worker_index_for_call
-from workers.system.wakeups import wake_inbox_owner
+from workers.system.wakeups import wake_process_reading_inbox
 
 if TYPE_CHECKING:
     from proxy.cluster.cluster import Cluster
@@ -95,6 +95,6 @@ class AnycastForwarder:
         """Put a SIP message into a worker's inbox, or drop the message if the inbox is full."""
         inbox = get_worker_inbox(self._process_context, worker_index)
         if inbox.push(listener, sockaddr, 0, data):
-            wake_inbox_owner(inbox, self._process_context.inbox_eventfds[worker_index])
+            wake_process_reading_inbox(inbox, self._process_context.inbox_eventfds[worker_index])
         else:
             self._counters.add(IPC_MESSAGES_LOST_TO_FULL_INBOX)

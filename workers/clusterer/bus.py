@@ -252,7 +252,7 @@ class ClusterBus:
         self._peers = peers
 
     @property
-    def has_failed_send(self) -> bool:
+    def is_sending_to_any_peer_failing(self) -> bool:
         """True if there is at least one peer connection whose most recent send failed."""
         return len(self._send_failing_since) > 0
 

@@ -20,7 +20,7 @@ from proxy.limits.counters import LIMIT_COUNTS_FROM_PEERS_DROPPED
 from proxy.shm import rate_limit_admin
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.little_endian import get_u16
-from proxy.shm.profile_counts import ProfileCountTracker
+from proxy.shm.profile_counts import DialogProfileCountChangeDetector
 from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from workers.runtime.child import ChildProcessContext
@@ -221,19 +221,19 @@ class LocalDialogProfileCounts:
         self.profile_table = profile_table
         self.published_counts: dict[bytes, int] = {}
         self._active_call_counter = active_call_counter  # None if all calls in the table are local
-        self._profile_change_tracker = ProfileCountTracker(profile_table)
+        self._profile_change_tracker = DialogProfileCountChangeDetector(profile_table)
         self._dialog_count_by_profile_key: dict[bytes, int] = {}
         # groups created for peers since the last count
         self._entries_added_for_peers_since_poll = 0
         # the published counts covered all calls at the last poll
         self._was_active_for_all_calls = active_call_counter is None
 
-    def can_store_count_from_peer(self, key: bytes) -> bool:
+    def can_store_count_from_peer(self, profile_key: bytes) -> bool:
         """Return True if the profile table has room for a peer's count of this profile value.
 
         Part of the table is reserved for local calls.
         """
-        if self.profile_table.has_profile_entry(key):
+        if self.profile_table.has_profile_entry(profile_key):
             return True
         if (
             self._profile_change_tracker.used_profile_entry_count
@@ -264,7 +264,7 @@ class LocalDialogProfileCounts:
             return updates
         self._was_active_for_all_calls = bool(is_active_for_all)
         if is_active_for_all is None and self._active_call_counter is not None:
-            active_counts = self._active_call_counter.count_next_batch(self.profile_table)
+            active_counts = self._active_call_counter.count_calls_in_next_batch(self.profile_table)
             return {} if active_counts is None else self._replace_counts(active_counts)
         return self._replace_counts(
             dict(self._dialog_count_by_profile_key) if is_active_for_all else {}
@@ -309,13 +309,15 @@ class ActiveCallCounter:
         }
         return active_flags.pop() if len(active_flags) == 1 else None
 
-    def count_next_batch(self, table: DialogProfileTable) -> dict[bytes, int] | None:
+    def count_calls_in_next_batch(
+        self, profile_table: DialogProfileTable
+    ) -> dict[bytes, int] | None:
         """Continue counting, per dialog profile value, the calls for which this node is active.
 
         Each step scans one batch of the profile table. Return the counts by profile key when the
         scan is complete, and None before that.
         """
-        rows, self._scan_cursor = table.scan_members(
+        rows, self._scan_cursor = profile_table.scan_members(
             self._scan_cursor, PROFILED_DIALOGS_PER_SCAN_BATCH
         )
         for _, key, did, dialog_hash, _ in rows:
@@ -334,7 +336,7 @@ class ActiveCallCounter:
         for _, payload, _ in self._dialog_table.records_in_hash_bucket(dialog_hash):
             if is_record_well_formed(payload) and read_dialog_id(payload) == did:
                 tag = read_dialog_string(payload, SHARING_TAG_INDEX)
-                return self._cluster_state.is_this_node_responsible(
+                return self._cluster_state.is_this_node_responsible_for_record(
                     tag, get_u16(payload, OWNER_NODE_OFFSET)
                 )
         return False

@@ -1,7 +1,7 @@
 """Propagation of credential cache invalidations (`auth_drop`) to all other cluster nodes.
 
 A removed user or an old password then stops working on every node. The body of a DROP_CREDENTIALS
-frame is a `CredentialInvalidation` as a JSON array; later versions may append fields.
+frame is a `CacheInvalidationRequest` as a JSON array; later versions may append fields.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from proxy.limits.bounds import MAX_AOR_BYTES
 from workers.clusterer.nodes import links_to_reachable_peers
 from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.user_cache import CredentialInvalidation, apply_credential_invalidation
+from workers.runtime.user_cache import CacheInvalidationRequest, apply_credential_invalidation
 from workers.system.clocks import monotonic_ms
 
 _INVALIDATION_MESSAGE_PREFIX: Final = bytes((InternalMessage.INVALIDATE_CREDENTIALS,))
@@ -108,7 +108,7 @@ class CredentialCacheInvalidator:
             pending.peers.discard(link.peer_node_id)
 
 
-def _decode_invalidation(body: bytes) -> CredentialInvalidation:
+def _decode_invalidation(body: bytes) -> CacheInvalidationRequest:
     """Parse the body of a DROP_CREDENTIALS frame; raise `BadClusterFrame` if it is malformed."""
     try:
         fields = orjson.loads(body)
@@ -119,5 +119,5 @@ def _decode_invalidation(body: bytes) -> CredentialInvalidation:
             0 <= issued_ms < 1_000 << 31 and len(user) + len(realm) <= MAX_AOR_BYTES
         ):
             table = rest[0] if rest and isinstance(rest[0], str) else ""
-            return CredentialInvalidation(user, realm, is_removed, issued_ms, table)
+            return CacheInvalidationRequest(user, realm, is_removed, issued_ms, table)
     raise BadClusterFrame("malformed DROP_CREDENTIALS frame")

@@ -7,7 +7,7 @@ from proxy.dialog.record cimport (
 )
 from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte
-from workers.clusterer.adapter cimport ReplicationAdapter
+from workers.clusterer.adapter cimport TableReplicationAdapter
 
 cdef int CREATED_MS_OFFSET, NEXT_TIMER_CHECK_AT_S_OFFSET, FLAGS_OFFSET, OWNER_NODE_OFFSET
 cdef int PROFILE_COUNT_OFFSET
@@ -17,7 +17,7 @@ cdef unsigned int _MIN_STALE_CALL_AGE_MS, FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL
 cdef bytes _EMPTY_RECORD
 
 
-cdef class DialogReplicationAdapter(ReplicationAdapter):
+cdef class DialogReplicationAdapter(TableReplicationAdapter):
     cdef public object get_stale_call_cutoff_ms
     cdef unsigned int _node
     cdef DialogProfiles _profiles

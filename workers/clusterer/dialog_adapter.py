@@ -39,7 +39,7 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.adapter import ReplicationAdapter
+from workers.clusterer.adapter import TableReplicationAdapter
 from workers.system.clocks import wall_ms
 
 if not cython.compiled:
@@ -51,7 +51,7 @@ _MIN_STALE_CALL_AGE_MS = 1_000  # a younger call cannot have ended and been forg
 _EMPTY_RECORD = b""
 
 
-class DialogReplicationAdapter(ReplicationAdapter):
+class DialogReplicationAdapter(TableReplicationAdapter):
     """Replication adapter for the dialog table, which also maintains profile membership.
 
     Each node has its own dialog profile table, which is not replicated. This adapter adds the calls

@@ -333,7 +333,7 @@ class ClustererProcess:
         return (
             self.replicated_record_count == self.replicated_count_at_last_status_report
             and not self.process_context.config.cluster.from_database
-            and not self.bus.has_failed_send
+            and not self.bus.is_sending_to_any_peer_failing
             and not self.relay_for_history_events.has_backlog
             and all(
                 cluster.is_idle and not cluster.outbox.events_to_log
@@ -458,7 +458,7 @@ class ClustererProcess:
         ):
             self._shutdown_iteration()
         for cluster in self.clusters_by_id.values():
-            cluster.announce_shutdown(accepts_no_calls=not self._has_workers())
+            cluster.announce_shutdown(has_stopped_routing_calls=not self._has_workers())
         self.send_frames()
         self.status_reporter.tick(monotonic_ms(), wall_ms())
         self.bus.close()

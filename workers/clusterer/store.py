@@ -17,7 +17,7 @@ from proxy.shm.changes import (
     ChangeLogRingBuffer,
 )
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
-from workers.clusterer.adapter import ReplicationAdapter
+from workers.clusterer.adapter import TableReplicationAdapter
 
 MAX_COMMIT_ATTEMPTS = 64  # high, so that a peer's change wins against a busy phone
 _PREFETCH_BATCH_SIZE = 32  # records prefetched together
@@ -36,9 +36,11 @@ class ReplicatedTableStore:
     position.
     """
 
-    def __init__(self, changes: ChangeLogRingBuffer, adapters: list[ReplicationAdapter]) -> None:
+    def __init__(
+        self, changes: ChangeLogRingBuffer, adapters: list[TableReplicationAdapter]
+    ) -> None:
         self._adapters_of_all_tables = adapters
-        self.exclude_tables(set())
+        self.set_tables_excluded_from_replication(set())
         self.record_codec_by_table_id: dict[int, RecordCodec] = {
             adapter.table_id: adapter.codec for adapter in adapters
         }
@@ -48,13 +50,13 @@ class ReplicatedTableStore:
         # end positions of the ring entries for changes applied here
         self._ring_positions_of_own_writes: set[int] = set()
 
-    def exclude_tables(self, tables: set[int]) -> None:
+    def set_tables_excluded_from_replication(self, table_ids: set[int]) -> None:
         """Set the tables that are not replicated because a peer does not support them.
 
         The given set replaces the previous one.
         """
         included = [
-            adapter for adapter in self._adapters_of_all_tables if adapter.table_id not in tables
+            adapter for adapter in self._adapters_of_all_tables if adapter.table_id not in table_ids
         ]
         self.adapters = {adapter.table_id: adapter for adapter in included}
         self.tables = tuple(sorted(self.adapters))
@@ -83,7 +85,7 @@ class ReplicatedTableStore:
         reader = self._change_reader
         ring = reader.ring
         keys: list[bytes] = []
-        adapter: ReplicationAdapter | None = None
+        adapter: TableReplicationAdapter | None = None
         count = 0
         while count < limit:
             state = reader.read_next_entry(now)
@@ -110,7 +112,7 @@ class ReplicatedTableStore:
         return count
 
     def _encode_records(
-        self, adapter: ReplicationAdapter | None, keys: list[bytes], encoder: ChangeEncoder
+        self, adapter: TableReplicationAdapter | None, keys: list[bytes], encoder: ChangeEncoder
     ) -> int:
         """Read the records with these keys and add them to the encoder of outgoing replication
         frames.
@@ -119,7 +121,7 @@ class ReplicatedTableStore:
             return 0
         adapter.table.prefetch(keys)
         for key in keys:
-            encoder.set_current_record(adapter.table_id, key)
+            encoder.set_next_record_to_encode(adapter.table_id, key)
             table = adapter.table_for_key(key)
             payload = None if table is None else table.read(key)
             encoder.add_record_if_changed(
@@ -142,7 +144,7 @@ class ReplicatedTableStore:
     def prefetch_into_cpu_cache(self, records: list[ReplicatedRecord]) -> int:
         """Load the memory of these records into the CPU cache before they are merged, for speed."""
         keys: list[bytes] = []
-        adapter: ReplicationAdapter | None = None
+        adapter: TableReplicationAdapter | None = None
         for table, key, _ in records:
             if adapter is None or adapter.table_id != table:
                 if adapter is not None:

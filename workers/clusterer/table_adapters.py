@@ -20,7 +20,7 @@ from proxy.shm.destination_table import DestinationHealthTable
 from proxy.shm.location_table import LocationTable
 from proxy.shm.script_records import SharedKeyValueStore
 from proxy.shm.table_ids import GATEWAY_STATES_TABLE_ID, LOCATION_TABLE_ID
-from workers.clusterer.adapter import ReplicationAdapter
+from workers.clusterer.adapter import TableReplicationAdapter
 from workers.clusterer.contact_limit import MaxContactsEnforcer
 from workers.clusterer.dialog_adapter import DialogReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
@@ -32,7 +32,7 @@ from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 _SCAN_CURSOR_VALUES_PER_TABLE: Final = 1 << 32
 
 
-class BindingsReplicationAdapter(ReplicationAdapter):
+class BindingsReplicationAdapter(TableReplicationAdapter):
     """Gives cluster replication access to the location table, or to another table whose records
     have the same format (a list of bindings).
     """
@@ -64,14 +64,14 @@ class _RegistrarReplicationAdapter(BindingsReplicationAdapter):
         super().__init__(process_context.tables.location)
         self._contact_limit = MaxContactsEnforcer(process_context)
 
-    def on_records_merged(self, key: bytes, local: bytes, remote: bytes) -> None:
+    def on_records_merged(self, key: bytes, local_record: bytes, peer_record: bytes) -> None:
         """Remove an AoR's bindings in excess of `max_contacts` after a peer's bindings were merged
         in.
         """
-        self._contact_limit.enforce(key, local, remote)
+        self._contact_limit.enforce(key, local_record, peer_record)
 
 
-class GatewayStateReplicationAdapter(ReplicationAdapter):
+class GatewayStateReplicationAdapter(TableReplicationAdapter):
     """Gives cluster replication access to the table of gateway states, which holds operator
     overrides and health check results. In a conflict, the last write wins.
     """
@@ -93,7 +93,7 @@ class GatewayStateReplicationAdapter(ReplicationAdapter):
         )
 
 
-class ScriptTableReplicationAdapter(ReplicationAdapter):
+class ScriptTableReplicationAdapter(TableReplicationAdapter):
     """Gives cluster replication access to the policy's key-value tables (script tables) and to the
     bans of source addresses by flood protection.
     """
@@ -201,7 +201,7 @@ def create_dialog_adapter(process_context: ChildProcessContext) -> DialogReplica
 
 
 _ADAPTER_FACTORY_BY_TABLE: Final[
-    dict[int, Callable[[ChildProcessContext], ReplicationAdapter | None]]
+    dict[int, Callable[[ChildProcessContext], TableReplicationAdapter | None]]
 ] = {
     table_ids.LOCATION_TABLE_ID: _RegistrarReplicationAdapter,
     table_ids.DIALOGS_TABLE_ID: create_dialog_adapter,

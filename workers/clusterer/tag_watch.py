@@ -218,7 +218,7 @@ class SharingTagManager:
                     changed = True
             is_synced = cluster.anti_entropy.is_synced()
             if cluster_state.is_synced(cluster_id) != is_synced:
-                cluster_state.set_synced(cluster_id, is_synced)
+                cluster_state.set_node_in_sync_with_cluster(cluster_id, is_synced)
         return changed
 
     def _publish_record_deletion_cutoffs(self, wall_time: int) -> None:

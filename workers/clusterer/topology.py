@@ -110,14 +110,15 @@ class ClusterTopology:
         )
         return next(matches, None)
 
-    def replicated_counter_types(self, cluster: int) -> list[int]:
-        """Return the kinds of counts that the nodes of the cluster with the ID `cluster` exchange.
+    def replicated_counter_types(self, cluster_id: int) -> list[int]:
+        """Return the kinds of counts that the nodes of the cluster with the ID `cluster_id`
+        exchange.
 
         The kinds are dialog profile counts and rate-limit counts. Each is returned as the number
         that identifies it in cluster messages.
         """
         config = self.process_context.config
-        member = next(item for item in config.cluster.clusters if item.id == cluster)
+        member = next(item for item in config.cluster.clusters if item.id == cluster_id)
         contents = config.replicated_data_kinds(member)
         return [
             item.counter_type_on_wire

@@ -147,7 +147,7 @@ class ServerWithConnectionLimit:
         if task := self._tasks_by_stream.pop(stream, None):
             self._tasks_by_stream[stream] = task
 
-    def mark_for_eviction(self, stream: BufferedSocketStream) -> None:
+    def mark_connection_to_evict_first(self, stream: BufferedSocketStream) -> None:
         """Mark a connection as the first to be closed when the connection limit is reached.
 
         This is used for connections whose response is being delayed on purpose.

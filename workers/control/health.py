@@ -154,9 +154,9 @@ def evaluate_health(sources: HealthCheckInputs, now_ms: int, wall_ms: int) -> He
     return HealthCheckResult(HealthStatus.SERVING, "serving")
 
 
-def current_health(sources: HealthCheckInputs) -> HealthCheckResult:
+def evaluate_current_health(health_inputs: HealthCheckInputs) -> HealthCheckResult:
     """Evaluate the server's health now, from its shared memory."""
-    return evaluate_health(sources, monotonic_ms(), wall_ms())
+    return evaluate_health(health_inputs, monotonic_ms(), wall_ms())
 
 
 def check_health(directory: Path) -> HealthCheckResult:
@@ -199,7 +199,7 @@ def watch_health(directory: Path) -> Iterator[HealthCheckResult]:
 
 def _check_health_once(directory: Path) -> HealthCheckResult:
     try:
-        return current_health(_open_health_sources(directory))
+        return evaluate_current_health(_open_health_sources(directory))
     except PermissionError:
         raise
     except (ShmError, OSError):  # the shared files do not exist yet

@@ -21,7 +21,7 @@ import h11
 
 from workers.control.child_processes import CommandResponseBody, ForkedProcessRunner
 from workers.control.commands import CommandRegistry
-from workers.control.health import collect_health_check_inputs, current_health
+from workers.control.health import collect_health_check_inputs, evaluate_current_health
 from workers.control.http_endpoint import (
     BASIC_CHALLENGE,
     READ_ONLY_HTTP_METHODS,
@@ -155,7 +155,7 @@ class HttpCommandEndpoint(HttpEndpoint):
             return HttpResponse(
                 HTTPStatus.SEE_OTHER, b"", headers=(("Location", outcome.decode()),)
             )
-        health = current_health(collect_health_check_inputs(self._process_context.tables))
+        health = evaluate_current_health(collect_health_check_inputs(self._process_context.tables))
 
         def render() -> bytes:
             return StatusPage(self._process_context, commands, health).render(fields)

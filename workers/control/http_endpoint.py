@@ -226,7 +226,7 @@ class HttpEndpoint(ABC):
         )
         source = _source_address_key(stream)
         self._auth_delays_by_source[source] += 1
-        self.connections.mark_for_eviction(stream)
+        self.connections.mark_connection_to_evict_first(stream)
         # Use a timer that outlives the connection, which the client could get evicted by opening
         # others.
         asyncio.get_running_loop().call_later(AUTH_FAILURE_DELAY_S, self._end_auth_delay, source)

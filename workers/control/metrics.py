@@ -42,7 +42,11 @@ from proxy.shm.gateway_table import (
 )
 from proxy.shm.process_table import ProcessTable
 from workers.control.child_processes import ForkedProcessRunner
-from workers.control.health import HealthStatus, collect_health_check_inputs, current_health
+from workers.control.health import (
+    HealthStatus,
+    collect_health_check_inputs,
+    evaluate_current_health,
+)
 from workers.control.http_endpoint import (
     HttpEndpoint,
     HttpRejection,
@@ -420,14 +424,14 @@ class NodePrometheusCollector(Collector):
         return []
 
     def _metrics_from_node_statistics(self) -> Iterator[Metric]:
-        for name, value in self._statistics.read_node_wide_values().items():
+        for name, value in self._statistics.read_node_wide_statistics().items():
             family = CounterMetricFamily if is_monotonic_counter(name) else GaugeMetricFamily
             help_text = statistic_descriptions().get(name, f"The statistic {name}.")
             yield family(to_prometheus_name(name), help_text, value=value)
 
     def _health_metrics(self) -> Iterator[Metric]:
         """Yield the result of `sipherd health` as gauges."""
-        health = current_health(collect_health_check_inputs(self._process_context.tables))
+        health = evaluate_current_health(collect_health_check_inputs(self._process_context.tables))
         yield _build_gauge(
             "serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)]
         )
@@ -647,7 +651,7 @@ class MetricsEndpoint(HttpEndpoint):
         status is "not serving". Otherwise they return 503.
         """
         if path != _METRICS_PATH:
-            health = current_health(self._health_check_inputs)
+            health = evaluate_current_health(self._health_check_inputs)
             is_alive = health.status is not HealthStatus.NOT_SERVING
             is_ok = is_alive if path == _LIVENESS_PATH else health.is_ready
             status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE

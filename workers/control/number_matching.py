@@ -26,12 +26,14 @@ def normalize_phone_number(text: str) -> str:
     return ""
 
 
-def matches_phone_number(name: bytes, digits: str) -> bool:
-    """Return True if the user part of `name` (user@domain) matches the phone number `digits`."""
-    user = normalize_search_term(name)
+def matches_phone_number(user_at_domain: bytes, phone_number: str) -> bool:
+    """Return True if the user part of `user_at_domain` matches
+    `phone_number`.
+    """
+    user = normalize_search_term(user_at_domain)
     if not user.isdigit():
         return False
     user_digits = user.decode().lstrip("0")
-    return user_digits.endswith(digits) or (
-        len(user_digits) >= MIN_DIGITS_FOR_SUFFIX_MATCH and digits.endswith(user_digits)
+    return user_digits.endswith(phone_number) or (
+        len(user_digits) >= MIN_DIGITS_FOR_SUFFIX_MATCH and phone_number.endswith(user_digits)
     )

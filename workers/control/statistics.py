@@ -89,7 +89,7 @@ class NodeStatistics:
 
     def select_values(self, selectors: list[str]) -> dict[str, int]:
         """Return the statistics that match `selectors`: "all", "group:", "group:name" or "name"."""
-        all_values = {**self.read_node_wide_values(), **self._read_pkmem_statistics(selectors)}
+        all_values = {**self.read_node_wide_statistics(), **self._read_pkmem_statistics(selectors)}
         return {
             name: value for name, value in all_values.items() if _matches_selector(name, selectors)
         }
@@ -123,7 +123,7 @@ class NodeStatistics:
                 policy_counters.reset(name)
         return bool(columns or self.select_values(selectors))
 
-    def read_node_wide_values(self) -> dict[str, int]:
+    def read_node_wide_statistics(self) -> dict[str, int]:
         """Return all node-wide statistics, which excludes per-process memory."""
         counter_values = {
             name: self._process_table.counter_total(column)

@@ -15,7 +15,7 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
-from proxy.dialog.ended_call import user_at_host
+from proxy.dialog.ended_call import extract_user_at_host
 from proxy.dialog.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.errors import ShmError
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
@@ -375,7 +375,10 @@ class StatusPage:
             invites = TracedMessageStore.open_shared(str(path)).initial_invites()
         rows: list[HtmlTableRow] = []
         for traced, invite in invites:
-            caller, callee = user_at_host(invite.from_uri), user_at_host(invite.to_uri)
+            caller, callee = (
+                extract_user_at_host(invite.from_uri),
+                extract_user_at_host(invite.to_uri),
+            )
             call = HistoryEvent(EventKind.CALL, 0, caller, callee, traced.source, traced.call_id)
             if len(rows) < MAX_TRACED_CALLS_SHOWN and (
                 not search_term or call.matches_search(search_term)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from proxy.errors import SipherdError
 from workers.convert.language.passes import translate_routes
 from workers.convert.language.scope import SCRIPT_PROPERTY_SENDS_BYE_AT_TIMEOUT
-from workers.convert.language.timers import build_periodic_functions, find_periodic_routes
+from workers.convert.language.timers import find_periodic_routes, translate_timer_and_startup_routes
 from workers.convert.language.unconverted_actions import (
     called_functions,
     severity_of_unconverted_route,
@@ -209,7 +209,7 @@ def _convert(
     report.forced_verdicts_with_line_ranges += route_report.forced_verdicts_with_line_ranges
     title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
     periodic = find_periodic_routes(parsed.blocks, script_index)
-    clock = build_periodic_functions(
+    clock = translate_timer_and_startup_routes(
         periodic, parsed.blocks, preprocessor.lines, script_index, translator, report
     )
     policy_builder = PolicyBuilder(translator, title, clock)

@@ -98,7 +98,7 @@ class CertificateCache:
         try:
             async with asyncio.timeout(DOWNLOAD_TIMEOUT_S):
                 data = await self._certificate_downloader(url, self._settings.repositories)
-            result = self._trust_store.validate(data, time.time())
+            result = self._trust_store.validate_certificate_chain(data, time.time())
         except TimeoutError:
             result = _build_fetch_failure_result("the download timed out")
         except FetchError as error:

@@ -53,9 +53,9 @@ class AddressCachingTcpConnector:
         if cached is not None and now < cached[1]:
             with suppress(OSError):
                 async with asyncio.timeout(_CACHED_ADDRESS_CONNECT_TIMEOUT_S):
-                    return (await connect_to_first([cached[0]]))[0]
+                    return (await connect_to_first_reachable_address([cached[0]]))[0]
         self._cached_addresses.pop((host, port), None)
-        sock, address = await connect_to_first(await _resolve(host, port))
+        sock, address = await connect_to_first_reachable_address(await _resolve(host, port))
         if len(self._cached_addresses) >= MAX_CACHED_ADDRESSES:
             self._cached_addresses.clear()
         if address[1][0] != host:
@@ -79,7 +79,7 @@ async def _resolve(host: str, port: int) -> list[SocketAddress]:
     return [item for item in chain(*zip_longest(*by_family.values())) if item is not None]
 
 
-async def connect_to_first(
+async def connect_to_first_reachable_address(
     addresses: Sequence[SocketAddress],
 ) -> tuple[socket.socket, SocketAddress]:
     """Connect to one of `addresses`, and return the socket and the address that succeeded.

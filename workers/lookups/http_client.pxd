@@ -20,7 +20,7 @@ cdef class HttpConnection:
     cdef PendingHttpRequest exchange
     cdef HttpResponseParser parser
     cdef readonly double idle_since
-    cpdef send(self, PendingHttpRequest exchange)
+    cpdef send_http_request(self, PendingHttpRequest pending_request)
     cdef _write(self, bytes data)
     @cython.locals(data=bytes, exchange=PendingHttpRequest, parser=HttpResponseParser)
     cpdef on_readable(self)
@@ -40,11 +40,13 @@ cdef class HttpClient:
     cpdef request(
         self, str url, bytes body, str content_type, double seconds, object callback,
         bint may_retry)
-    cdef finish(self, PendingHttpRequest exchange, int status, bytes body, object error)
+    cdef complete_request(
+        self, PendingHttpRequest pending_request, int status, bytes body, object error
+    )
     cdef _schedule_timeout_check(self, double deadline)
     @cython.locals(now=double, earliest=double, exchange=PendingHttpRequest)
     cpdef _on_timer(self)
-    cdef connect(self, PendingHttpRequest exchange)
+    cdef send_on_new_connection(self, PendingHttpRequest pending_request)
     cdef keep_connection_for_reuse(self, HttpConnection connection)
 
 @cython.locals(target=str)

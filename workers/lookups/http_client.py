@@ -93,12 +93,12 @@ class HttpConnection:
         self.idle_since = 0.0
         asyncio.get_running_loop().add_reader(sock.fileno(), self.on_readable)
 
-    def send(self, exchange: PendingHttpRequest) -> None:
-        """Start sending the HTTP request of `exchange` on this connection. Bytes that the socket
-        does not accept at once are sent when it becomes writable.
+    def send_http_request(self, pending_request: PendingHttpRequest) -> None:
+        """Start sending the HTTP request of `pending_request` on this connection. Bytes that the
+        socket does not accept at once are sent when it becomes writable.
         """
-        self.exchange, self.parser, exchange.connection = exchange, None, self
-        self._write(exchange.request)
+        self.exchange, self.parser, pending_request.connection = pending_request, None, self
+        self._write(pending_request.request)
         if self.unsent_request_data:
             asyncio.get_running_loop().add_writer(self.sock.fileno(), self._on_writable)
 
@@ -137,14 +137,14 @@ class HttpConnection:
                 return
         except ValueError as error:
             self.close()
-            self.client.finish(exchange, 0, b"", error)
+            self.client.complete_request(exchange, 0, b"", error)
             return
         self.exchange = None
         if parser.is_connection_reusable and not self.unsent_request_data:
             self.client.keep_connection_for_reuse(self)
         else:
             self.close()
-        self.client.finish(exchange, parser.status, parser.body, None)
+        self.client.complete_request(exchange, parser.status, parser.body, None)
 
     def _on_connection_lost(self, is_clean_close: bool) -> None:
         """Close the connection, and complete, retry or fail the HTTP request in progress."""
@@ -153,14 +153,14 @@ class HttpConnection:
         if exchange is None:
             return
         if parser is not None and parser.body_ends_at_connection_close and is_clean_close:
-            client.finish(exchange, parser.status, parser.body, None)
+            client.complete_request(exchange, parser.status, parser.body, None)
         elif parser is None and exchange.may_retry:
             # The server has probably just closed an idle connection (RFC 9112 §9.3.1).
             exchange.may_retry = False
-            client.connect(exchange)
+            client.send_on_new_connection(exchange)
         else:
             error = ConnectionError("closed before the response was complete")
-            client.finish(exchange, 0, b"", error)
+            client.complete_request(exchange, 0, b"", error)
 
     def close(self) -> None:
         """Close the socket at once, without calling the callback of a request in progress."""
@@ -222,20 +222,20 @@ class HttpClient:
             connection = idle.pop()
             self._idle_connection_count -= 1
             if connection.is_open:
-                connection.send(exchange)
+                connection.send_http_request(exchange)
                 return
-        self.connect(exchange)
+        self.send_on_new_connection(exchange)
 
-    def finish(
-        self, exchange: PendingHttpRequest, status: int, body: bytes, error: Exception | None
+    def complete_request(
+        self, pending_request: PendingHttpRequest, status: int, body: bytes, error: Exception | None
     ) -> None:
         """Complete an HTTP request by passing its response or error to its callback. Do nothing if
         it is already complete.
         """
-        if exchange in self._active_exchanges:
-            self._active_exchanges.remove(exchange)
-            exchange.connect_task = exchange.connection = None
-            exchange.callback(status, body, error)
+        if pending_request in self._active_exchanges:
+            self._active_exchanges.remove(pending_request)
+            pending_request.connect_task = pending_request.connection = None
+            pending_request.callback(status, body, error)
 
     def _schedule_timeout_check(self, deadline: float) -> None:
         if self._timer is not None:
@@ -260,28 +260,26 @@ class HttpClient:
             )
         for exchange in expired:
             exchange.abort()
-            self.finish(exchange, 0, b"", TimeoutError())
+            self.complete_request(exchange, 0, b"", TimeoutError())
 
-    def connect(self, exchange: PendingHttpRequest) -> None:
-        """Start a background task that opens a new connection and sends the HTTP request `exchange`
-        on it.
-        """
-        exchange.connection = None
-        exchange.connect_task = asyncio.create_task(self._connect_and_send(exchange))
-        self._connect_tasks.add(exchange.connect_task)
-        exchange.connect_task.add_done_callback(self._connect_tasks.discard)
+    def send_on_new_connection(self, pending_request: PendingHttpRequest) -> None:
+        """Start a background task that opens a new connection and sends the HTTP request on it."""
+        pending_request.connection = None
+        pending_request.connect_task = asyncio.create_task(self._connect_and_send(pending_request))
+        self._connect_tasks.add(pending_request.connect_task)
+        pending_request.connect_task.add_done_callback(self._connect_tasks.discard)
 
     async def _connect_and_send(self, exchange: PendingHttpRequest) -> None:
         origin = exchange.origin
         try:
             sock = await self._connector.connect(origin.host, origin.port, origin.uses_tls)
         except TimeoutError:  # the system's own timeout, which means that there is no connection
-            self.finish(exchange, 0, b"", ConnectionError())
+            self.complete_request(exchange, 0, b"", ConnectionError())
         except (OSError, ValueError) as error:
-            self.finish(exchange, 0, b"", error)
+            self.complete_request(exchange, 0, b"", error)
         else:
             exchange.connect_task = None
-            HttpConnection(self, origin, sock).send(exchange)
+            HttpConnection(self, origin, sock).send_http_request(exchange)
 
     def keep_connection_for_reuse(self, connection: HttpConnection) -> None:
         """Put a connection into the pool for reuse by the next request to the same server. If the

@@ -33,7 +33,7 @@ from workers.runtime.dialogs import create_subscription_store
 from workers.runtime.internal_messages import (
     InternalMessage,
     broadcast_to_workers,
-    send_to_worker_of_call,
+    send_to_worker_owning_call,
 )
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.registrar_rules import build_registrar_rules
@@ -280,19 +280,22 @@ class NotifierProcess:
             )
 
     def _is_responsible_for_watcher(self, watcher: Binding) -> bool:
-        return self._cluster_state is None or self._cluster_state.is_this_node_responsible(
-            watcher.sharing_tag, watcher.origin_node
+        return (
+            self._cluster_state is None
+            or self._cluster_state.is_this_node_responsible_for_record(
+                watcher.sharing_tag, watcher.origin_node
+            )
         )
 
     def _ask_worker_to_send_notify(self, notification: Notification) -> bool:
         call_id, message = notification.watcher.call_id, notification.encode()
-        return send_to_worker_of_call(
+        return send_to_worker_owning_call(
             self._process_context, call_id, InternalMessage.SEND_DIALOG_NOTIFY, message
         )
 
     def _ask_worker_to_ping_dialog(self, key: bytes) -> bool:
         call_id = key.partition(b"\0")[0]
-        return send_to_worker_of_call(
+        return send_to_worker_owning_call(
             self._process_context, call_id, InternalMessage.PING_DIALOG, key
         )
 

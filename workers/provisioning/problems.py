@@ -44,11 +44,11 @@ class ApiProblem(Exception):
         }
 
 
-def invalid_value_problem(path: FieldPath, reason: str) -> ApiProblem:
+def make_invalid_value_error(field_path: FieldPath, reason: str) -> ApiProblem:
     """Return a 422 error for a request value that is invalid regardless of the database's
     contents.
     """
-    return ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=[(path, reason)])
+    return ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=[(field_path, reason)])
 
 
 def make_http_409_error(field_path: FieldPath, reason: str) -> ApiProblem:

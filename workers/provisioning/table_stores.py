@@ -36,8 +36,8 @@ from workers.provisioning.models import (
 from workers.provisioning.problems import (
     ApiProblem,
     FieldPath,
-    invalid_value_problem,
     make_http_409_error,
+    make_invalid_value_error,
 )
 from workers.provisioning.store import (
     ApiWriteOperation,
@@ -101,7 +101,7 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
     def record_to_rows(self, entry: ApiWriteOperation[BodyT]) -> list[Row]:
         """Convert an API record to the database rows that store it."""
 
-    def pop_cached_rows_of_api_object(self, record_id: str) -> list[Row]:
+    def pop_cached_rows_by_record_id(self, record_id: str) -> list[Row]:
         """Return the database rows of an API record and remove them from this object's cache. The
         caller then overwrites or deletes those rows.
         """
@@ -137,7 +137,7 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
                 self._adapt_row_to_table_columns(row, entry.location_in_batch)
                 for row in self.record_to_rows(entry)
             ]
-            old_rows = self.pop_cached_rows_of_api_object(entry.id)
+            old_rows = self.pop_cached_rows_by_record_id(entry.id)
             pairs = zip(old_rows, rows, strict=False)
             changed += [(old, new) for old, new in pairs if old | new != old]
             surplus_rows += old_rows[len(rows) :]
@@ -156,7 +156,7 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
         `error_field_path` is the id's position in a batch request, for error messages.
         """
         exists = record_id in self._rows_by_record_id
-        self._delete_rows(self.pop_cached_rows_of_api_object(record_id))
+        self._delete_rows(self.pop_cached_rows_by_record_id(record_id))
         self.changed_records.table = self.table_name
         return exists
 
@@ -325,7 +325,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
         """
         body = entry.body
         if len(body.address) > _MAX_URI_CHARS:
-            raise invalid_value_problem(
+            raise make_invalid_value_error(
                 (*entry.location_in_batch, "address"),
                 f"exceeds {_MAX_URI_CHARS} characters with sip:",
             )
@@ -392,7 +392,7 @@ class RouteStore(SqlTableRepository[Route]):
         _rule_priority(row)  # raises for a row that `rows_to_record` could not convert
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
-    def pop_cached_rows_of_api_object(self, record_id: str) -> list[Row]:
+    def pop_cached_rows_by_record_id(self, record_id: str) -> list[Row]:
         """Detach a route from its `dr_rules` rows, and return the rows that the caller must
         overwrite or delete.
 
@@ -400,7 +400,7 @@ class RouteStore(SqlTableRepository[Route]):
         route's group is removed from its `groupid` column.
         """
         group, own_rows = int(record_id.partition("/")[0]), []
-        for row in super().pop_cached_rows_of_api_object(record_id):
+        for row in super().pop_cached_rows_by_record_id(record_id):
             if other_groups := [item for item in _group_ids(row) if item != group]:
                 self._update_rows([(row, {"groupid": ",".join(map(str, other_groups))})])
             else:
@@ -456,7 +456,7 @@ class RouteStore(SqlTableRepository[Route]):
             for destination in rule.gateways
         )
         if len(gwlist) > _MAX_GWLIST_CHARS:
-            raise invalid_value_problem(
+            raise make_invalid_value_error(
                 path, f"the names and weights exceed {_MAX_GWLIST_CHARS} characters"
             )
         return gwlist

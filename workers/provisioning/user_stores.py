@@ -13,7 +13,7 @@ from proxy.errors import SipherdError
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.models import Alias, User
-from workers.provisioning.problems import FieldPath, invalid_value_problem, make_http_409_error
+from workers.provisioning.problems import FieldPath, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import (
     ApiWriteOperation,
     ProvisioningRecordStore,
@@ -119,7 +119,7 @@ class UserStore(ProvisioningRecordStore[User]):
                 self.connection, users, self.config.auth.calculate_ha1
             )
         except InvalidSubscriberError as error:
-            problem = invalid_value_problem if error.field == "password" else make_http_409_error
+            problem = make_invalid_value_error if error.field == "password" else make_http_409_error
             raise problem(
                 (*entries[error.position_in_batch].location_in_batch, error.field), str(error)
             ) from None
@@ -148,7 +148,7 @@ class UserStore(ProvisioningRecordStore[User]):
         name, domain = _split_user_id(entry.id)
         body, auth = entry.body, self.config.auth
         if body.password and body.ha1:
-            raise invalid_value_problem(
+            raise make_invalid_value_error(
                 (*entry.location_in_batch, "ha1"), "give either password or ha1, not both"
             )
         if not body.password:
@@ -158,7 +158,7 @@ class UserStore(ProvisioningRecordStore[User]):
                 name, domain, auth.realm or domain, body.password, auth.calculate_ha1
             )
         except SipherdError as error:
-            raise invalid_value_problem(
+            raise make_invalid_value_error(
                 (*entry.location_in_batch, "password"), str(error)
             ) from None
 
@@ -221,7 +221,7 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         try:
             username, domain = _split_user_id(_canonical_user(entry.body.user, self.config))
         except ValueError as error:
-            raise invalid_value_problem((*entry.location_in_batch, "user"), str(error)) from None
+            raise make_invalid_value_error((*entry.location_in_batch, "user"), str(error)) from None
         if subscribers.find_user(self.connection, username, domain) is None:
             raise make_http_409_error(
                 (*entry.location_in_batch, "user"), f"user {username}@{domain} does not exist"

@@ -88,27 +88,34 @@ class GatewayDefinitionSource:
         self.data_from_database: dict[str, Any] = {}
         self.gateway_sets: GatewaySetsByName = {}
 
-    def reload_if_changed(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
+    def reload_if_changed(
+        self, configured_gateway_sets: Mapping[str, settings.GatewaySetSettings]
+    ) -> bool:
         """Rebuild the gateway sets if the configuration or the gateway data loaded from the
         database has changed. Return True if they were rebuilt.
         """
         generation = self._gateway_table.db_gateway_list_version
-        if _has_same_gateways(sets, self._configured_sets):
-            self._configured_sets = sets
-        if sets is self._configured_sets and generation == self._gateway_snapshot_generation:
+        if _has_same_gateways(configured_gateway_sets, self._configured_sets):
+            self._configured_sets = configured_gateway_sets
+        if (
+            configured_gateway_sets is self._configured_sets
+            and generation == self._gateway_snapshot_generation
+        ):
             return False
         if generation != self._gateway_snapshot_generation:
             try:
                 path = gateway_snapshot_path(self._runtime_dir, generation)
                 self.route_snapshot = RouteTable(Arena.open_shared(str(path)))
             except ShmError:  # the writer is restarting, or has already written the next snapshot
-                if sets is self._configured_sets:
+                if configured_gateway_sets is self._configured_sets:
                     return False
             else:
                 self._gateway_snapshot_generation = generation
                 self.data_from_database = orjson.loads(self.route_snapshot.encoded_metadata)
-        self._configured_sets = sets
-        self.gateway_sets = build_gateway_set_definitions(sets, self.data_from_database)
+        self._configured_sets = configured_gateway_sets
+        self.gateway_sets = build_gateway_set_definitions(
+            configured_gateway_sets, self.data_from_database
+        )
         return True
 
     @property
@@ -359,7 +366,7 @@ def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
     return [DynamicRoutingRule(*fields) for fields in orjson.loads(value)]
 
 
-def add_advertised_hosts_as_local(worker: WorkerContext, gateway_sets: GatewaySetsByName) -> None:
+def treat_advertised_hosts_as_local(worker: WorkerContext, gateway_sets: GatewaySetsByName) -> None:
     """Make a worker treat the host names that this server advertises to gateways as local.
 
     The names come from the gateways' `our_name` setting.

@@ -19,7 +19,7 @@ from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.policy_events import POLICY_EVENT_MESSAGE_TYPE
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.mailbox import push_and_wake
+from workers.runtime.mailbox import enqueue_message_and_wake_reader
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 
 CLUSTERER_PSEUDO_WORKER_INDEX: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
@@ -98,7 +98,7 @@ def _push_message(
             process_context.clusterer_mailbox is not None
             and process_context.clusterer_mailbox.put(data)
         )
-    return push_and_wake(
+    return enqueue_message_and_wake_reader(
         get_worker_inbox(process_context, worker), process_context.inbox_eventfds[worker], data
     )
 
@@ -155,15 +155,15 @@ def worker_index_for_call(process_context: ChildProcessContext, call_id_hash: in
     return tables.worker_by_call_id_shard.owning_worker(call_id_hash)
 
 
-def send_to_worker_of_call(
-    process_context: ChildProcessContext, call_id: bytes, message: int, data: bytes
+def send_to_worker_owning_call(
+    process_context: ChildProcessContext, call_id: bytes, message_type: int, payload: bytes
 ) -> bool:
     """Send an internal message to the worker that owns a Call-ID; False if its inbox is full."""
     return send_internal_message(
         process_context,
         worker_index_for_call(process_context, hash_call_id(call_id)),
-        message,
-        data,
+        message_type,
+        payload,
     )
 
 

@@ -32,18 +32,20 @@ class SharedLogLevels:
         if fd is None:
             self.set_level(LEVEL_NUMBER_BY_NAME[level])
 
-    def set_level(self, level: int, row: int | None = None) -> None:
-        """Set the log level of the process in this process table row, or of all processes if `row`
-        is None.
+    def set_level(self, level: int, process_table_row: int | None = None) -> None:
+        """Set the log level of the process in this process table row, or of all processes if
+        `process_table_row` is None.
         """
-        for index in range(MAX_PROCESS_TABLE_ROWS) if row is None else (row,):
+        for index in (
+            range(MAX_PROCESS_TABLE_ROWS) if process_table_row is None else (process_table_row,)
+        ):
             self.levels[index] = level + _ADDED_TO_MAKE_LEVEL_UNSIGNED
 
-    def get_level(self, row: int) -> int:
+    def get_level(self, process_table_row: int) -> int:
         """Return the numeric log level (OpenSIPS numbering) of the process in this process table
         row.
         """
-        return self.levels[row] - _ADDED_TO_MAKE_LEVEL_UNSIGNED
+        return self.levels[process_table_row] - _ADDED_TO_MAKE_LEVEL_UNSIGNED
 
 
 def create_memfd(size: int) -> int:

@@ -108,14 +108,14 @@ class Log:
     # -- event history ----------------------------------------------------------------------------
 
     def set_event_history_queue(
-        self, events: InterProcessQueue | None, count_lost: Callable[[], object]
+        self, queue: InterProcessQueue | None, on_event_lost: Callable[[], object]
     ) -> None:
         """Set the shared-memory queue to which `add_to_event_history` sends events.
 
-        None disables the event history. `count_lost` is called for each event that cannot be
+        None disables the event history. `on_event_lost` is called for each event that cannot be
         queued.
         """
-        self._event_history_queue, self._on_event_history_push_failed = events, count_lost
+        self._event_history_queue, self._on_event_history_push_failed = queue, on_event_lost
 
     @property
     def is_event_history_enabled(self) -> bool:

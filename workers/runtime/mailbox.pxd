@@ -1,4 +1,6 @@
 from proxy.shm.inbox cimport InterProcessQueue
-from workers.system.wakeups cimport wake_inbox_owner
+from workers.system.wakeups cimport wake_process_reading_inbox
 
-cpdef bint push_and_wake(InterProcessQueue inbox, object eventfd, bytes data) except -1
+cpdef bint enqueue_message_and_wake_reader(
+    InterProcessQueue inbox, object eventfd, bytes message
+) except -1

@@ -9,17 +9,17 @@ from dataclasses import dataclass
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.shm.arena import Arena
 from proxy.shm.inbox import InterProcessQueue
-from workers.system.wakeups import wake_inbox_owner
+from workers.system.wakeups import wake_process_reading_inbox
 
 
-def push_and_wake(inbox: InterProcessQueue, eventfd: int, data: bytes) -> bool:
+def enqueue_message_and_wake_reader(inbox: InterProcessQueue, eventfd: int, message: bytes) -> bool:
     """Append a message to a shared-memory queue, and wake the queue's reader through `eventfd`.
 
     Return False if the queue is full.
     """
-    if not inbox.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, data):
+    if not inbox.push(LISTENER_ID_FOR_IPC_MESSAGES, b"", 0, message):
         return False
-    wake_inbox_owner(inbox, eventfd)
+    wake_process_reading_inbox(inbox, eventfd)
     return True
 
 
@@ -60,7 +60,7 @@ class IpcMailbox:
 
     def put(self, data: bytes) -> bool:
         """Append a message and wake the reader; return False if the mailbox is full."""
-        return push_and_wake(self.inbox, self.eventfd, data)
+        return enqueue_message_and_wake_reader(self.inbox, self.eventfd, data)
 
     def clear_wakeup(self) -> None:
         """Reset the eventfd after it has woken the mailbox's reader.

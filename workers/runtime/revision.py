@@ -77,7 +77,7 @@ class ConfigReloadCoordinator:
     def store_revision(self, revision: ConfigRevision) -> None:
         """Write a new configuration revision to shared memory in preparation for a reload.
 
-        The other processes do not read it until `ask_processes_to_prepare()` is called.
+        The other processes do not read it until `ask_processes_to_prepare_reload()` is called.
         """
         text = revision.to_bytes()
         if len(text) > CONFIG_RELOAD_SHM_BYTES - _REVISION_DATA_OFFSET:
@@ -85,7 +85,7 @@ class ConfigReloadCoordinator:
         self._header_u32s[_INDEX_OF_CONFIG_LENGTH] = len(text)
         self._mmap[_REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET + len(text)] = text
 
-    def ask_processes_to_prepare(self) -> None:
+    def ask_processes_to_prepare_reload(self) -> None:
         """Ask every process to prepare for the new configuration written by `store_revision()`."""
         self._header_u32s[_INDEX_OF_PROPOSED_REVISION] += 1
 

@@ -1,7 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.async_operations cimport AsyncOperation
-from workers.runtime.mailbox cimport push_and_wake
+from workers.runtime.mailbox cimport enqueue_message_and_wake_reader
 
 @cython.final
 cdef class InFlightStorageQuery:

@@ -29,7 +29,7 @@ from proxy.storage.queries import (
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, count_lost_message
-from workers.runtime.mailbox import IpcMailbox, push_and_wake
+from workers.runtime.mailbox import IpcMailbox, enqueue_message_and_wake_reader
 
 QUERY_ID_MASK: Final = 0xFFFF_FFFF
 _QUERY_RESEND_DELAY_S: Final = 0.1
@@ -173,7 +173,9 @@ class StorageClient:
         start a timer to try again. `result_future` is the future that awaits the result.
         """
         wake_fd = self.process_context.eventfds_of_change_readers[CHANGE_LOG_READER_ID_FOR_STORAGE]
-        if not push_and_wake(self.process_context.tables.storage_query_inbox, wake_fd, message):
+        if not enqueue_message_and_wake_reader(
+            self.process_context.tables.storage_query_inbox, wake_fd, message
+        ):
             retry_timer = _StorageQueryRetryTimer(self, message, result_future)
             self.worker.transaction_layer.timers.start(
                 self.worker.now, _QUERY_RESEND_DELAY_S, retry_timer, 0

@@ -39,7 +39,7 @@ CACHED_TABLE_ID_BY_NAME: Final = {
 _REMOVED_USER_NEGATIVE_CACHE_S: Final = 90
 
 
-class CredentialInvalidation(NamedTuple):
+class CacheInvalidationRequest(NamedTuple):
     """A request that other nodes drop a user's cached credentials. An empty `user` means all
     users.
     """
@@ -100,14 +100,14 @@ def invalidate_peer_credentials(
     """
     if process_context.clusterer_mailbox is None:
         return True
-    body = orjson.dumps(tuple(CredentialInvalidation(user, realm, is_removed, wall_ms(), table)))
+    body = orjson.dumps(tuple(CacheInvalidationRequest(user, realm, is_removed, wall_ms(), table)))
     return send_internal_message(
         process_context, CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage.INVALIDATE_CREDENTIALS, body
     )
 
 
 def apply_credential_invalidation(
-    process_context: ChildProcessContext, invalidation: CredentialInvalidation
+    process_context: ChildProcessContext, invalidation: CacheInvalidationRequest
 ) -> None:
     """Remove the credentials that another node has invalidated from this node's cache."""
     tables, config = process_context.tables.access_control_tables, process_context.config

@@ -9,9 +9,9 @@ from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.storage.modes import SQL_ONLY
 from workers.settings import cluster_rules
 from workers.settings.gateways import GatewaySettings
-from workers.settings.optional_packages import missing_packages_hint
+from workers.settings.optional_packages import install_hint_for_missing_packages
 from workers.settings.sections import Config
-from workers.settings.stir import stir_errors
+from workers.settings.stir import find_stir_config_errors
 
 SettingProblem = tuple[tuple[str, ...], str]
 
@@ -26,7 +26,7 @@ def find_cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
         _check_tls,
     ):
         yield from setting(config)
-    yield from stir_errors(config.stir)
+    yield from find_stir_config_errors(config.stir)
 
 
 def _check_gateways(config: Config) -> Iterator[SettingProblem]:
@@ -64,7 +64,9 @@ def _check_gateways(config: Config) -> Iterator[SettingProblem]:
 
 def _check_push(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in `[push]`, `[webhook]` and `[lookups]`."""
-    if config.uses_http_client and (hint := missing_packages_hint("lookups", aiohttp="aiohttp")):
+    if config.uses_http_client and (
+        hint := install_hint_for_missing_packages("lookups", aiohttp="aiohttp")
+    ):
         section = (
             "push"
             if config.push.supported_providers

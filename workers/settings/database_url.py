@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
 from proxy.storage.backends import KeyValueBackend, backend_for_url
-from workers.settings.optional_packages import missing_packages_hint
+from workers.settings.optional_packages import install_hint_for_missing_packages
 from workers.settings.text_files import read_text
 
 
@@ -87,7 +87,9 @@ def parse_database_url(value: str, directory: Path) -> str:
 
 
 def _require_driver(driver: _SqlDriver) -> None:
-    if hint := missing_packages_hint(driver.pip_extra, **{driver.import_name: driver.pypi_name}):
+    if hint := install_hint_for_missing_packages(
+        driver.pip_extra, **{driver.import_name: driver.pypi_name}
+    ):
         raise ValueError(hint)
 
 
@@ -175,7 +177,7 @@ def _parse_key_value_url(parts: SplitResult, backend: KeyValueBackend, directory
         elif name not in _TIMEOUT_OPTIONS or not value.replace(".", "", 1).isdecimal():
             option_names = ", ".join((*_TIMEOUT_OPTIONS, *_TLS_FILE_OPTIONS))
             raise ValueError(f"has unknown options after the ?; valid options are {option_names}")
-    if hint := missing_packages_hint(
+    if hint := install_hint_for_missing_packages(
         backend.pip_extra, **{backend.required_package_name: backend.required_package_name}
     ):
         raise ValueError(hint)

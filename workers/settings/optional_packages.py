@@ -6,9 +6,9 @@ import sys
 from importlib.util import find_spec
 
 
-def missing_packages_hint(extra: str, **packages: str) -> str:
+def install_hint_for_missing_packages(pip_extra: str, **packages: str) -> str:
     """Return a message that tells the operator how to install missing optional packages with pip,
-    or an empty string if all are installed. `extra` is the name of the pip extra that provides
+    or an empty string if all are installed. `pip_extra` is the name of the pip extra that provides
     them.
 
     `packages` maps import names to PyPI names.
@@ -18,4 +18,4 @@ def missing_packages_hint(extra: str, **packages: str) -> str:
         return ""
     kind = "package" if len(names) == 1 else "packages"
     name_list = " and ".join(names)
-    return f"needs the {kind} {name_list}: {sys.executable} -m pip install 'sipherd[{extra}]'"
+    return f"needs the {kind} {name_list}: {sys.executable} -m pip install 'sipherd[{pip_extra}]'"

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from pydantic import AfterValidator, Field, StrictStr
 
 from workers.settings.declaration import RELOADABLE
-from workers.settings.optional_packages import missing_packages_hint
+from workers.settings.optional_packages import install_hint_for_missing_packages
 from workers.settings.value_types import (
     FilePath,
     SettingsSection,
@@ -48,7 +48,7 @@ def _validate_key_file(value: Path) -> Path:
     """Return the path of an APNs or FCM credentials file. Raise ValueError if the file is
     unreadable, or if the Python packages needed for push notifications are not installed.
     """
-    if hint := missing_packages_hint("push", httpx2="httpx2", jwt="PyJWT"):
+    if hint := install_hint_for_missing_packages("push", httpx2="httpx2", jwt="PyJWT"):
         raise ValueError(hint)
     return require_readable_file(value)
 

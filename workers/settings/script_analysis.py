@@ -22,7 +22,11 @@ from proxy.core.reply import Reply
 from proxy.routing.request import Request
 from workers.settings.policy_script import RoutingScript, read_script_source
 from workers.settings.script_modules import find_local_modules
-from workers.settings.script_types import ClassMember, FunctionNode, describe_class_members
+from workers.settings.script_types import (
+    AttributeOrMethodTypeInfo,
+    FunctionNode,
+    describe_class_members,
+)
 
 HANDLER_PARAMETER_TYPES: Final = {
     "on_request": (Request,),
@@ -259,7 +263,7 @@ class ScriptAnalysis:
         is_awaitable = hasattr(member.result_type, "__await__")
         return member.result_type if is_awaited == member.is_awaitable or is_awaitable else None
 
-    def resolve_api_member(self, node: ast.expr) -> ClassMember | None:
+    def resolve_api_member(self, node: ast.expr) -> AttributeOrMethodTypeInfo | None:
         """Return the signature and type of a policy API attribute, or None if unknown."""
         if (
             not isinstance(node, ast.Attribute)

@@ -32,7 +32,7 @@ _CIMPORT_PATTERN: Final = re.compile(r"^from ([\w.]+) cimport (?:\(([^)]*)\)|(.*
 _NO_DEFAULT: Final = Parameter.empty
 
 
-class ClassMember(NamedTuple):
+class AttributeOrMethodTypeInfo(NamedTuple):
     """What the linter knows about an attribute or method of a class.
 
     `result_type` is the attribute's type or the method's return type, or None if it is unknown.
@@ -46,15 +46,15 @@ class ClassMember(NamedTuple):
 
 
 @cache
-def describe_class_members(cls: type) -> dict[str, ClassMember]:
+def describe_class_members(cls: type) -> dict[str, AttributeOrMethodTypeInfo]:
     """Return the attributes and methods of `cls` by name. The result is empty unless `cls` is
     `str`, `bytes` or one of sipherd's classes.
     """
-    members: dict[str, ClassMember] = {}
+    members: dict[str, AttributeOrMethodTypeInfo] = {}
     if cls in (bytes, str):
         changed = {"decode": str, "encode": bytes} | dict.fromkeys(_TYPE_PRESERVING_METHODS, cls)
         methods = (name for name in dir(cls) if callable(getattr(cls, name)))
-        return {name: ClassMember(changed.get(name), Signature()) for name in methods}
+        return {name: AttributeOrMethodTypeInfo(changed.get(name), Signature()) for name in methods}
     if not cls.__module__.startswith(SIPHERD_MODULE_PREFIXES):
         return members
     for base in reversed(cls.__bases__):
@@ -90,14 +90,14 @@ def _imported_names(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
 
 def _parse_public_fields_from_pxd(
     text: str, owner: type, names: Mapping[str, str]
-) -> dict[str, ClassMember]:
+) -> dict[str, AttributeOrMethodTypeInfo]:
     """Return the public attributes of the class `owner`, as declared in `text`, a Cython .pxd file.
 
     `names` maps each imported name to its module, for resolving the attributes' types.
     """
     _, _, body = text.partition(f"cdef class {owner.__name__}")
     return {
-        name.strip(): ClassMember(_find_class_by_name(kind, owner, names))
+        name.strip(): AttributeOrMethodTypeInfo(_find_class_by_name(kind, owner, names))
         for kind, name_list in _PXD_FIELD_PATTERN.findall(body.partition("\ncdef class ")[0])
         for name in name_list.split(",")
     }
@@ -107,8 +107,8 @@ def _members_defined_in_class_body(
     definition: ast.ClassDef,
     owner: type,
     names: Mapping[str, str],
-    known_members: Mapping[str, ClassMember],
-) -> Iterator[tuple[str, ClassMember]]:
+    known_members: Mapping[str, AttributeOrMethodTypeInfo],
+) -> Iterator[tuple[str, AttributeOrMethodTypeInfo]]:
     """Yield (name, member) for each method, property and attribute that a class body defines,
     including attributes assigned to `self`.
 
@@ -121,7 +121,7 @@ def _members_defined_in_class_body(
     for node in ast.walk(definition):
         match node:
             case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
-                yield name, known_members.get(name, ClassMember())
+                yield name, known_members.get(name, AttributeOrMethodTypeInfo())
     with_setter = {
         node.name
         for node in definition.body
@@ -130,7 +130,10 @@ def _members_defined_in_class_body(
     }
     for node in definition.body:
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-            yield node.target.id, ClassMember(_resolve_annotation(node.annotation, owner, names)[0])
+            yield (
+                node.target.id,
+                AttributeOrMethodTypeInfo(_resolve_annotation(node.annotation, owner, names)[0]),
+            )
         elif isinstance(node, FunctionNode):
             result_type, is_awaited = _resolve_annotation(node.returns, owner, names)
             decorators = [ast.unparse(item) for item in node.decorator_list]
@@ -139,7 +142,12 @@ def _members_defined_in_class_body(
             if any(
                 isinstance(item, ast.Name) and "prop" in item.id for item in node.decorator_list
             ):
-                yield node.name, ClassMember(result_type, is_read_only=node.name not in with_setter)
+                yield (
+                    node.name,
+                    AttributeOrMethodTypeInfo(
+                        result_type, is_read_only=node.name not in with_setter
+                    ),
+                )
             else:
                 is_awaited |= isinstance(node, ast.AsyncFunctionDef)
                 kinds = {
@@ -148,7 +156,9 @@ def _members_defined_in_class_body(
                 }
                 yield (
                     node.name,
-                    ClassMember(result_type, _build_method_signature(node.args, kinds), is_awaited),
+                    AttributeOrMethodTypeInfo(
+                        result_type, _build_method_signature(node.args, kinds), is_awaited
+                    ),
                 )
 
 

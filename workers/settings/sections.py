@@ -160,14 +160,14 @@ class Config(SettingsSection):
             has_urls or needs_database or bool(self.control.api_token) or self.storage.mode != NO_DB
         )
 
-    def replicated_data_kinds(self, member: ClusterMembershipSettings) -> frozenset[str]:
+    def replicated_data_kinds(self, cluster_settings: ClusterMembershipSettings) -> frozenset[str]:
         """Return the kinds of data that one cluster replicates, such as "location" and "dialogs".
 
-        `member` is this node's configuration for that cluster. If it has no `contents` setting, the
-        default depends on which features are enabled.
+        `cluster_settings` is this node's configuration for that cluster. If it has no `contents`
+        setting, the default depends on which features are enabled.
         """
-        if member.contents is not None:
-            return frozenset(member.contents)
+        if cluster_settings.contents is not None:
+            return frozenset(cluster_settings.contents)
         return frozenset(
             kind.name for kind in REPLICATED_DATA_KINDS if kind.is_replicated_by_default(self)
         )

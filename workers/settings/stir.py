@@ -10,7 +10,7 @@ from typing import Annotated, Final
 from pydantic import AfterValidator, Field, StrictStr
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
-from workers.settings.optional_packages import missing_packages_hint
+from workers.settings.optional_packages import install_hint_for_missing_packages
 from workers.settings.value_types import FilePath, Seconds, SettingsSection, WholeSeconds
 
 _FILE_PATH_SETTING_NAMES: Final = ("key", "authorities", "revoked")
@@ -103,7 +103,7 @@ def _read_size_limited_file(path: Path) -> bytes:
         return file.read(_MAX_KEY_OR_CERTIFICATE_FILE_BYTES + 1)
 
 
-def stir_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]:
+def find_stir_config_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a (setting path, message) pair for each error in `[stir]` and its files."""
     for name, needed in (
         ("key", "certificate_url"),
@@ -116,7 +116,7 @@ def stir_errors(settings: StirSettings) -> Iterator[tuple[tuple[str, ...], str]]
     if not paths:
         return
     packages = ("cryptography", "aiohttp") if settings.authorities else ("cryptography",)
-    if hint := missing_packages_hint("stir", **{name: name for name in packages}):
+    if hint := install_hint_for_missing_packages("stir", **{name: name for name in packages}):
         yield ("stir",), f"[stir] {hint}"
         return
     for name, problem in _file_problems(settings, paths):
@@ -147,7 +147,7 @@ def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[t
             yield name, str(error)
 
 
-def stir_warnings(settings: StirSettings, now: float) -> Iterator[str]:
+def find_stir_config_warnings(settings: StirSettings, now: float) -> Iterator[str]:
     """Yield the warnings of `sipherd check` about a valid `[stir]` section."""
     if settings.certificate_url.startswith("http:"):
         yield "[stir] certificate_url is not https, so other providers will not fetch it"

@@ -19,15 +19,16 @@ from workers.settings.stir import StirSettings
 def apply_stir_settings(
     settings: StirSettings,
     worker: WorkerContext,
-    secret: bytes,
-    start_lookup: Callable[[str], AsyncOperation] | None = None,
+    origid_key: bytes,
+    start_certificate_download: Callable[[str], AsyncOperation] | None = None,
 ) -> None:
     """Set up STIR/SHAKEN signing and verification in a worker according to `[stir]`, or turn them
     off if they are not configured.
 
     Args:
-        secret: The key for deriving the `origid` of each signed call.
-        start_lookup: A function that starts the download of a certificate URL. Policy tests pass a
+        origid_key: The key for deriving the `origid` of each signed call.
+        start_certificate_download: A function that starts the download of a certificate URL. Policy
+        tests pass a
             fake; by default, the server's HTTP client process does the download.
     """
     if settings.key is None and settings.authorities is None:
@@ -42,13 +43,13 @@ def apply_stir_settings(
     if settings.key is not None:
         sign = es256.create_signer(load_signing_key(settings.file_contents_by_setting["key"]))
         encoder = PassportEncoder(settings.certificate_url, sign)
-        feature.signer = AuthenticationService(encoder, secret, settings.fresh_seconds)
+        feature.signer = AuthenticationService(encoder, origid_key, settings.fresh_seconds)
     if settings.authorities is not None:
-        start_lookup = start_lookup or partial(
+        start_certificate_download = start_certificate_download or partial(
             _start_certificate_download, worker, settings.timeout_seconds
         )
         certificates = SignerCertificateCache(
-            start_lookup, es256.create_signature_verifier, settings.trust_store_hash
+            start_certificate_download, es256.create_signature_verifier, settings.trust_store_hash
         )
         feature.verifier = VerificationService(certificates, settings.fresh_seconds)
     worker.features[StirShaken] = feature

@@ -59,15 +59,15 @@ class TrustStore:
             item for crl in crls for item in revoked_certificate_ids(crl)
         }
 
-    def validate(self, data: bytes, now: float) -> CertificateResult:
+    def validate_certificate_chain(self, encoded_chain: bytes, now: float) -> CertificateResult:
         """Validate a STIR/SHAKEN signer's certificate at the Unix time `now`.
 
-        `data` is the downloaded file: the certificate, followed by its intermediate certificates.
-        The result holds either the public key and service provider code, or the reason for the
-        failure.
+        `encoded_chain` is the downloaded file: the certificate, followed by its intermediate
+        certificates. The result holds either the public key and service provider code, or the
+        reason for the failure.
         """
         try:
-            leaf, *intermediates = load_certificates(data)
+            leaf, *intermediates = load_certificates(encoded_chain)
         except ValueError as error:
             return failed_certificate_result(
                 STATUS_BAD_IDENTITY_INFO, f"the file at the URL {error}", now

@@ -38,34 +38,35 @@ class CdrFileReader:
         # Stays open between batches, because seeking in it decompresses it from its start.
         self._cached_compressed_file: tuple[CdrFilePosition, BufferedIOBase] | None = None
 
-    def read_after(
-        self, start: CdrFilePosition | None
+    def read_next_cdr_batch(
+        self, after_position: CdrFilePosition | None
     ) -> tuple[list[CdrFields], CdrFilePosition | None]:
-        """Return the next batch of CDRs after the position `start`, and the new position.
+        """Return the next batch of CDRs after a position, and the new position.
 
-        If `start` is None, reading begins with the oldest file that is not compressed. Raise
-        OSError if the files are being rotated; the caller should then try again.
+        If `after_position` is None, reading begins with the oldest file that is not compressed.
+        Raise OSError if the files are being rotated; the caller should then try again.
         """
         with ExitStack() as stack:
-            files = self._open_files(stack, start is not None)
+            files = self._open_files(stack, after_position is not None)
             ids = [file_start.dialog_id_of_first_cdr for file_start, _, _ in files]
             first_index = (
-                ids.index(start.dialog_id_of_first_cdr)
-                if start and start.dialog_id_of_first_cdr in ids
+                ids.index(after_position.dialog_id_of_first_cdr)
+                if after_position and after_position.dialog_id_of_first_cdr in ids
                 else 0
             )
             for file_start, path, file in files[first_index:]:
                 if (
-                    start
-                    and file_start.end_time_of_first_cdr_ms < start.end_time_of_first_cdr_ms
+                    after_position
+                    and file_start.end_time_of_first_cdr_ms
+                    < after_position.end_time_of_first_cdr_ms
                     and path != self.path
                 ):
                     continue
                 is_resuming = (
-                    start is not None
-                    and start.dialog_id_of_first_cdr == file_start.dialog_id_of_first_cdr
+                    after_position is not None
+                    and after_position.dialog_id_of_first_cdr == file_start.dialog_id_of_first_cdr
                 )
-                position = start.byte_offset if start and is_resuming else 0
+                position = after_position.byte_offset if after_position and is_resuming else 0
                 source = (
                     self._get_compressed_file(file_start, path) if _is_compressed(path) else file
                 )
@@ -74,7 +75,7 @@ class CdrFileReader:
                     self._close_unused_compressed_file(source)
                     return [cdr for line in lines if (cdr := parse_cdr_line(line))], end
         self._close_unused_compressed_file(None)
-        return [], start
+        return [], after_position
 
     def _open_files(
         self, stack: ExitStack, includes_compressed: bool

@@ -171,7 +171,7 @@ class CdrTableWriter:
             if progress_rows
             else None
         )
-        details, next_position = reader.read_after(stored_position)
+        details, next_position = reader.read_next_cdr_batch(stored_position)
         # foreign lines also advance the position
         if next_position is None or next_position == stored_position:
             return False

@@ -26,7 +26,7 @@ from workers.storage.circuit_breaker import (
 )
 from workers.storage.database_errors import (
     DatabaseErrorKind,
-    attach_sqlstate,
+    add_sqlstate_to_mysql_error,
     classify_database_error,
     database_error_text,
     is_read_only_error,
@@ -404,7 +404,7 @@ def _mysql_engine(url: URL, is_read_only: bool, timeout_s: int) -> Engine:
     event.listen(
         engine, "connect", _prepare_mysql_reader if is_read_only else _prepare_mysql_writer
     )
-    event.listen(engine, "handle_error", attach_sqlstate)
+    event.listen(engine, "handle_error", add_sqlstate_to_mysql_error)
     return engine
 
 

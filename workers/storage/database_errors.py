@@ -160,7 +160,7 @@ def _classify_postgresql_error(error: Any) -> DatabaseErrorKind:
     return next(matches, DatabaseErrorKind.UNKNOWN)
 
 
-def attach_sqlstate(context: ExceptionContext) -> None:
+def add_sqlstate_to_mysql_error(context: ExceptionContext) -> None:
     """Attach the SQLSTATE to a MySQL exception, which otherwise has only an error number."""
     connection = context.connection
     if connection is not None and not connection.invalidated:

@@ -202,7 +202,7 @@ class DatabaseSet:
                 )
                 for change in table_changes:
                     if change.lock_stripe_index >= 0:
-                        mirrored_table.queue_lock_stripe_for_writing(change.lock_stripe_index)
+                        mirrored_table.queue_all_records_in_lock_stripe(change.lock_stripe_index)
 
     def queue_all_records_for_writing(self) -> None:
         """Recheck all in-memory records, and queue those that are outdated in a database for

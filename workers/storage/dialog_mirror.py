@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.deadlines import confirm_dialog_without_ack, next_check_time
+from proxy.dialog.deadlines import confirm_dialog_without_ack, next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.layout import STATE_OFFSET
 from proxy.dialog.profiles import DialogProfiles
@@ -15,7 +15,7 @@ from proxy.dialog.rows import (
     STATES_STORED_IN_DATABASE,
     ascii_only_row,
     dialog_record_from_row,
-    dialog_row,
+    dialog_record_to_sql_row,
     read_last_version_written_by_sipherd,
     read_row_version,
 )
@@ -79,15 +79,15 @@ class DialogSqlMirror(SqlMirror):
             int(process_context.tables.process_table.read_row(0).started_at)
         )
 
-    def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
+    def compute_row_changes(self, key: bytes, encoded_record: bytes | None) -> RowChanges | None:
         """Return the SQL row changes that bring the database up to date with a dialog record.
 
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
         versions = self.db_state_by_key.get(key, NO_KNOWN_ROWS).versions_by_row_id
-        if payload is None or not self._should_dialog_have_database_row(payload):
+        if encoded_record is None or not self._should_dialog_have_database_row(encoded_record):
             return RowChanges([], versions, [], None) if versions else None
-        version = dialog_record_version(payload)
+        version = dialog_record_version(encoded_record)
         if version < self.record_version_at_last_shutdown and not versions:
             self._drop_ended_dialog(key, version)
             return None
@@ -97,7 +97,7 @@ class DialogSqlMirror(SqlMirror):
         ):
             return None
         try:
-            row = dialog_row(decode_dialog_record(key, payload))
+            row = dialog_record_to_sql_row(decode_dialog_record(key, encoded_record))
         except CorruptRecord as error:
             self.report_bad_record("row refused", key, error)
             return None
@@ -221,7 +221,7 @@ class DialogSqlMirror(SqlMirror):
             confirm_dialog_without_ack(
                 record
             )  # the ACK reaches the callee before it reaches the database
-            record.next_check_at = next_check_time(
+            record.next_check_at = next_dialog_timer_deadline(
                 record, now, make_dialog_timer_settings(self.process_context.config.dialog)
             )
             encoded = encode_dialog_record(record)

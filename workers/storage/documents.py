@@ -43,27 +43,29 @@ class LocationDocument(NamedTuple):
     expires_at: int
 
 
-def compute_document_version(record: bytes) -> bytes:
+def compute_location_document_version(location_record: bytes) -> bytes:
     """Compute the version string of the JSON document that stores a location record.
 
     Records with equal contents get the same version on every node.
     """
-    BINDINGS_CODEC.compute_anti_entropy_checksums(record)
+    BINDINGS_CODEC.compute_anti_entropy_checksums(location_record)
     return b"%016x%016x" % (
-        BINDINGS_CODEC.highest_replication_version(record),
+        BINDINGS_CODEC.highest_replication_version(location_record),
         (BINDINGS_CODEC.live_data_fingerprint + 3 * BINDINGS_CODEC.tombstone_fingerprint)
         & _MASK_64,
     )
 
 
-def has_newer_contact_change(version: bytes, known_version: bytes) -> bool:
-    """Compare two versions of an AoR's stored registrations. Return True if `version` includes a
-    more recent contact change than `known_version`.
+def has_newer_contact_change(aor_version: bytes, known_aor_version: bytes) -> bool:
+    """Compare two versions of an AoR's stored registrations. Return True if `aor_version` includes
+    a more recent contact change than `known_aor_version`.
 
     Both are version strings of an AoR's JSON document, which start with the version of its newest
     contact.
     """
-    return version[:_CONTACT_VERSION_HEX_DIGITS] > known_version[:_CONTACT_VERSION_HEX_DIGITS]
+    return (
+        aor_version[:_CONTACT_VERSION_HEX_DIGITS] > known_aor_version[:_CONTACT_VERSION_HEX_DIGITS]
+    )
 
 
 def read_document_version(document: bytes) -> bytes:

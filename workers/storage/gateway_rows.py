@@ -59,7 +59,7 @@ _SCIENTIFIC_NOTATION: Final = re.compile(r"[0-9][0-9.]*E\+[0-9]+")
 _ALPHANUMERIC_PREFIX_PATTERN: Final = re.compile(r"[A-Za-z][0-9A-Za-z+*#._-]*")
 
 
-class InvalidRowReport(NamedTuple):
+class GatewayRowProblem(NamedTuple):
     """A table row that is wholly or partly unusable, with the reason."""
 
     table: str
@@ -88,15 +88,15 @@ class GatewayRowParser:
         contact_address: str = "",
     ) -> None:
         self._default_uacreg_contact_hostport = contact_address
-        self.errors: list[InvalidRowReport] = []  # rows that were skipped
+        self.errors: list[GatewayRowProblem] = []  # rows that were skipped
         # rows that were used although they refer to something unknown
-        self.warnings: list[InvalidRowReport] = []
+        self.warnings: list[GatewayRowProblem] = []
         self._listeners = listeners
         self._gateway_names = set(names)
         self._timerec_indexes: dict[str, int] = {}
 
     @property
-    def time_recurrences(self) -> list[str]:
+    def routing_rule_time_conditions(self) -> list[str]:
         """The distinct time conditions (`timerec` values) of the parsed routing rules. A rule
         refers to its condition by its index in this list.
         """
@@ -235,7 +235,7 @@ class GatewayRowParser:
         try:
             return resolve_socket_to_listener(text, self._listeners)
         except UnknownSocketError as error:
-            self.warnings.append(InvalidRowReport(table, _row_id(row), str(error)))
+            self.warnings.append(GatewayRowProblem(table, _row_id(row), str(error)))
             return ""
 
     def _filter_known_gateways(
@@ -251,7 +251,7 @@ class GatewayRowParser:
             reason = f"gwlist refers to unknown {', '.join(missing)}"
             if not known:
                 raise ValueError(reason)
-            self.warnings.append(InvalidRowReport(table, _row_id(row), reason))
+            self.warnings.append(GatewayRowProblem(table, _row_id(row), reason))
         return known
 
     def _parse_each_row(
@@ -262,7 +262,7 @@ class GatewayRowParser:
                 parse_row(row)
             except (KeyError, TypeError, ValueError) as error:
                 reason = f"no column {error}" if isinstance(error, KeyError) else str(error)
-                self.errors.append(InvalidRowReport(table, _row_id(row), reason))
+                self.errors.append(GatewayRowProblem(table, _row_id(row), reason))
 
 
 def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:

@@ -34,7 +34,7 @@ from workers.settings.sections import Config
 from workers.storage import kamailio_lcr, kamailio_rows
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
-from workers.storage.gateway_rows import GatewayRowParser, InvalidRowReport, Row, read_text_column
+from workers.storage.gateway_rows import GatewayRowParser, GatewayRowProblem, Row, read_text_column
 from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.query_handlers import ADDRESS_COLUMNS
 from workers.storage.setup import run_in_db_transaction
@@ -117,7 +117,7 @@ class GatewayTableLoader:
                 self._gateway_state_table.publish_gateway_list_version(generation)
                 return
 
-    def request_load(self, _query: StorageQuery) -> None:
+    def on_reload_requested(self, _query: StorageQuery) -> None:
         """Schedule a reload of the tables, as requested by a management command."""
         self._is_load_requested = True
 
@@ -387,7 +387,7 @@ def _read_gateway_tables(
         for entry in loaded_entries
         if entry.non_empty_optional_fields
     }
-    metadata |= {"times": reader.time_recurrences, "read_at": int(time.time())}
+    metadata |= {"times": reader.routing_rule_time_conditions, "read_at": int(time.time())}
     return LoadedGatewayTables(reader, len(loaded_entries), rules, metadata)
 
 
@@ -399,7 +399,7 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
 
     def inspect_tables(connection: Connection) -> list[str]:
         kamailio = KamailioSchemaDetector(connection)
-        skipped_rows: list[InvalidRowReport] = []
+        skipped_rows: list[GatewayRowProblem] = []
         row_warnings = []
         if "address" in kamailio.existing_tables:
             skipped_rows += _address_row_errors(_iter_table_rows(connection, "address"))
@@ -417,7 +417,7 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
     return run_in_db_transaction(url, inspect_tables)
 
 
-def _address_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
+def _address_row_errors(rows: Iterable[Row]) -> Iterator[GatewayRowProblem]:
     """Yield an error for each invalid `address` row."""
     for row in map(kamailio_rows.convert_address_row_to_opensips, rows):
         try:
@@ -425,10 +425,10 @@ def _address_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
                 [read_text_column(row, column).encode() for column in ADDRESS_COLUMNS]
             )
         except ValueError as error:
-            yield InvalidRowReport("address", row["id"], str(error))
+            yield GatewayRowProblem("address", row["id"], str(error))
 
 
-def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
+def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[GatewayRowProblem]:
     """Yield an error for each invalid `dialplan` row."""
     for row in map(kamailio_rows.convert_dialplan, rows):
         try:
@@ -436,7 +436,7 @@ def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
                 [read_text_column(row, column).encode() for column in DIALPLAN_TABLE_COLUMNS], 0
             )
         except ValueError as error:
-            yield InvalidRowReport("dialplan", row["id"], str(error))
+            yield GatewayRowProblem("dialplan", row["id"], str(error))
 
 
 def _iter_table_rows(connection: Connection, table: str) -> Iterator[Row]:

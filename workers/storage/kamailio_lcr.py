@@ -15,7 +15,7 @@ from itertools import groupby
 from typing import Final
 
 from proxy.gateways.routes import SORT_ALGORITHM_BY_WEIGHT
-from workers.storage.gateway_rows import InvalidRowReport, Row, read_text_column
+from workers.storage.gateway_rows import GatewayRowProblem, Row, read_text_column
 
 LCR_TABLE_NAMES: Final = ("lcr_gw", "lcr_rule", "lcr_rule_target")
 _SIPS_SCHEME: Final = 2
@@ -34,7 +34,7 @@ class LcrTables:
     def __init__(
         self, gateways: Iterable[Row], rules: Iterable[Row], targets: Iterable[Row], now: int
     ) -> None:
-        self.errors: list[InvalidRowReport] = []
+        self.errors: list[GatewayRowProblem] = []
         self._carriers: dict[str, str] = {}  # name by gateway list
         self._targets_by_rule_id: dict[int, list[Row]] = defaultdict(list)  # by rule ID
         for target in sorted(targets, key=lambda item: (item["priority"], item["gw_id"])):
@@ -56,7 +56,7 @@ class LcrTables:
             conditions = [name for name in _RULE_CONDITION_COLUMNS if read_text_column(rule, name)]
             if rule["enabled"] and conditions:
                 reason = f"{conditions[0]} is not supported: test it in the policy"
-                self.errors.append(InvalidRowReport("lcr_rule", rule["id"], reason))
+                self.errors.append(GatewayRowProblem("lcr_rule", rule["id"], reason))
             elif rule["enabled"]:
                 by_prefix[rule["lcr_id"], read_text_column(rule, "prefix")].append(rule)
         own_lists = {

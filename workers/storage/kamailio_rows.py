@@ -127,7 +127,7 @@ def convert_dr_rule(row: Row) -> Row:
     return {**row, "timerec": f"{start}|{separator}{rest}" if separator else start}
 
 
-def convert_location(row: Row) -> dict[str, Any]:
+def convert_kamailio_location_row(row: Row) -> dict[str, Any]:
     """Convert a `location` row. `expires` and `last_modified` become Unix times."""
     reg_id = row.get("reg_id")
     return {

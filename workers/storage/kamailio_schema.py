@@ -129,7 +129,7 @@ class KamailioSchemaDetector:
             if is_written and (table in self.kamailio_table_names or is_missing):
                 yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
 
-    def sql_to_restore_original_schema(self, versions: Mapping[str, int]) -> Iterator[str]:
+    def sql_to_restore_original_schema(self, version_by_table: Mapping[str, int]) -> Iterator[str]:
         """Yield SQL statements that repair Kamailio's tables after an earlier sipherd release
         altered them.
 
@@ -137,13 +137,13 @@ class KamailioSchemaDetector:
         statements restore Kamailio's versions, and drop those added columns that make Kamailio's
         inserts fail.
 
-        `versions` maps each table name to its current number in the `version` table.
+        `version_by_table` maps each table name to its current number in the `version` table.
         """
         for table, version in schema.TABLE_VERSIONS.items():
             name = table.name
             if name not in self.kamailio_table_names:
                 continue
-            if versions.get(name) == version != KAMAILIO_TABLE_VERSIONS[name]:
+            if version_by_table.get(name) == version != KAMAILIO_TABLE_VERSIONS[name]:
                 yield (
                     f"UPDATE version SET table_version = {KAMAILIO_TABLE_VERSIONS[name]} "
                     f"WHERE table_name = '{name}';"

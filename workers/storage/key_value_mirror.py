@@ -22,7 +22,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase
 from workers.storage.documents import (
     BINDINGS_CODEC,
-    compute_document_version,
+    compute_location_document_version,
     decode_location_document,
     encode_location_document,
     has_newer_contact_change,
@@ -165,7 +165,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 continue
             if unmerged_records.get(key):
                 record = BINDINGS_CODEC.merge(unmerged_records[key], record)
-            version = compute_document_version(record)
+            version = compute_location_document_version(record)
             known_version = self.db_state_by_key.get(key, b"")
             if version == known_version:
                 continue
@@ -255,7 +255,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             if (
                 remaining is not None
                 and local_record is not None
-                and compute_document_version(remaining) == compute_document_version(local_record)
+                and compute_location_document_version(remaining)
+                == compute_location_document_version(local_record)
             ):
                 return local_record
             if commit_location_record(self.table, key, cas_token, remaining):

@@ -34,8 +34,8 @@ from proxy.registrar.rows import (
     LocationRow,
     LocationRowReader,
     ascii_only_row,
-    binding_contact_ids,
-    read_kv_store_version,
+    compute_contact_ids_for_bindings,
+    parse_binding_version,
     split_aor,
 )
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
@@ -50,7 +50,7 @@ from workers.storage.database_errors import (
     classify_database_error,
     database_error_text,
 )
-from workers.storage.kamailio_rows import convert_location
+from workers.storage.kamailio_rows import convert_kamailio_location_row
 from workers.storage.kamailio_schema import has_kamailio_location_table
 from workers.storage.mirror import (
     RowChangedExternally,
@@ -108,7 +108,7 @@ class _ContactTombstoneTable:
         self._unusable_reason = ""  # why the table is unusable
         self._seen_tombstones: set[tuple[int, int]] = set()
 
-    def find_or_create(self) -> None:
+    def create_table_if_missing(self) -> None:
         """Find or create the tombstone table. On failure, mirroring continues without it."""
         self._last_read_db_time = 0
         self._seen_tombstones.clear()
@@ -162,7 +162,7 @@ class _ContactTombstoneTable:
         Each is an (AoR, location record) pair that marks a removed contact.
         """
         if not self.is_table_accessible and time.monotonic() >= self._retry_at:
-            self.find_or_create()
+            self.create_table_if_missing()
         if not self.is_table_accessible:
             return []
         try:
@@ -251,13 +251,13 @@ class LocationSqlMirror(SqlMirror):
                 )
             self.queue_changed_keys(affected_keys)
 
-    def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
+    def compute_row_changes(self, key: bytes, encoded_record: bytes | None) -> RowChanges | None:
         """Return the SQL row changes that bring the database up to date with an AoR's record.
 
         Each binding that is not a tombstone has one row. Return None if nothing has to be written.
         """
         try:
-            stored = [] if payload is None else decode_bindings(payload)
+            stored = [] if encoded_record is None else decode_bindings(encoded_record)
             if self.record_version_at_last_shutdown and stored:
                 stored = self._drop_deleted_contacts(key, stored)
         except CorruptRecord:
@@ -271,14 +271,14 @@ class LocationSqlMirror(SqlMirror):
         self.preserved_opensips_column_values.restore_rows(key, row_changes.rows_to_write)
         if (
             row_changes.database_rows_after_write is None
-            or payload is None
+            or encoded_record is None
             or not row_changes.database_rows_after_write.row_ids_and_versions
         ):
             self.preserved_opensips_column_values.discard_aor(key)
             return row_changes
         return row_changes._replace(
             database_rows_after_write=row_changes.database_rows_after_write._replace(
-                static_fields_digest=hash_static_binding_fields(payload)
+                static_fields_digest=hash_static_binding_fields(encoded_record)
             )
         )
 
@@ -294,7 +294,9 @@ class LocationSqlMirror(SqlMirror):
             bindings = [
                 binding
                 for identity, binding in zip(
-                    binding_contact_ids(name, stored_bindings, self.matches_contacts_by_call_id),
+                    compute_contact_ids_for_bindings(
+                        name, stored_bindings, self.matches_contacts_by_call_id
+                    ),
                     stored_bindings,
                     strict=True,
                 )
@@ -327,7 +329,7 @@ class LocationSqlMirror(SqlMirror):
         batch.refresh_only_updates = refreshed
         batch.expected_rows_by_record_key.update(known_rows)
         for key, payload in other_keys:
-            self.add_to_batch(batch, key, payload)
+            self.add_row_changes_to_batch(batch, key, payload)
         return batch
 
     def execute_batch(self, connection: Connection, batch: WriteBatch) -> None:
@@ -384,7 +386,7 @@ class LocationSqlMirror(SqlMirror):
     def on_write_rejected(self, key: bytes, batch: WriteBatch, error: SqlStatementRejected) -> None:
         """Report a `location` row that the database rejected, so that its REGISTER fails."""
         super().on_write_rejected(key, batch, error)
-        versions = [read_kv_store_version(row["kv_store"]) for row in batch.rows_to_upsert]
+        versions = [parse_binding_version(row["kv_store"]) for row in batch.rows_to_upsert]
         versions += [tombstone.replication_version for _, tombstone in batch.tombstones]
         self.hashes_of_rejected_writes.update(
             hash_aor_and_version(key, version) for version in versions
@@ -430,7 +432,7 @@ class LocationSqlMirror(SqlMirror):
         except SqlStatementRejected as error:
             raise self.on_bad_schema(SqlSchemaMismatch(str(error))) from None
         self.process_context.heartbeat()
-        self.tombstone_table.find_or_create()
+        self.tombstone_table.create_table_if_missing()
         self.process_context.heartbeat()
         self.count_of_rows_not_fitting_in_memory = 0
         return super().reconcile_with_database()
@@ -461,7 +463,7 @@ class LocationSqlMirror(SqlMirror):
         while rows := self.database.fetch_rows(_SELECT_KAMAILIO_LOCATION_BATCH, after=last_id):
             now, last_id = int(time.time()), rows[-1].id
             for row in rows:
-                key, binding = reader.read_binding(convert_location(row._mapping))
+                key, binding = reader.read_binding(convert_kamailio_location_row(row._mapping))
                 binding.replication_version, binding.origin_node = (
                     unix_time_to_record_version(min(binding.modified_at, now)),
                     self.node_id,
@@ -561,7 +563,7 @@ class LocationSqlMirror(SqlMirror):
         bindings_by_aor: dict[bytes, list[LoadedBinding]] = {}
         for row in rows:
             key, binding = self.reader.read_binding(row)
-            self.preserved_opensips_column_values.store_row(key, row)
+            self.preserved_opensips_column_values.cache_opensips_only_columns(key, row)
             binding.replication_version = (
                 binding.replication_version or self._version_for_opensips_row(key, binding)
             )
@@ -622,7 +624,7 @@ class LocationSqlMirror(SqlMirror):
             return False
         rows.update({identity: version for identity, version, _ in loaded_bindings})
         self.db_state_by_key[key] = make_cached_row_versions(
-            rows.items(), removal_version=known_rows.newest_tombstone_version
+            rows.items(), newest_tombstone_version=known_rows.newest_tombstone_version
         )
         self.keys_to_write[key] = None  # the in-memory record may be newer
         return changed

@@ -109,7 +109,7 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
             if key in self.db_state_by_key or table.read_with_cas_token(key)[0] is not None
         }
 
-    def queue_lock_stripe_for_writing(self, stripe: int) -> None:
+    def queue_all_records_in_lock_stripe(self, stripe: int) -> None:
         """Queue all records of one stripe (a section of the hash table) for writing.
 
         This is used when any record of the stripe may have changed.

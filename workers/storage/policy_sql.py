@@ -68,19 +68,20 @@ class PolicySqlSession:
     def query(
         self,
         statement: str,
-        parameters: Sequence[SqlParameters],
+        parameter_sets: Sequence[SqlParameters],
         timeout_s: float,
-        is_typed: bool,
+        keeps_column_types: bool,
         results: list[StatusAndRows],
     ) -> None:
-        """Run an SQL query for each set of values in `parameters`; append the results to `results`.
+        """Run an SQL query for each set of values in `parameter_sets`; append the results to
+        `results`.
 
         One call may process only some of the sets, but it appends at least one result or raises an
         exception. Call it again with the same list to continue.
 
         Args:
             timeout_s: The time limit for this call.
-            is_typed: Encode column values with their type instead of as text.
+            keeps_column_types: Encode column values with their type instead of as text.
             results: The results so far. If it has N entries, the first N sets are skipped. An
                 exception belongs to the first set that has no result.
         """
@@ -88,11 +89,11 @@ class PolicySqlSession:
 
         def operation(connection: Connection) -> None:
             self.database.set_query_limits(connection, timeout_s, MAX_SQL_ROWS + 1)
-            remaining = parameters[len(results) :]
-            result_sets = self._execute(connection, statement, remaining, is_typed)
+            remaining = parameter_sets[len(results) :]
+            result_sets = self._execute(connection, statement, remaining, keeps_column_types)
             with convert_driver_errors_to_sqlalchemy(connection), closing(result_sets):
                 for names, rows in result_sets:
-                    encoded = encode_result_rows(names, rows, is_typed)
+                    encoded = encode_result_rows(names, rows, keeps_column_types)
                     if encoded is None:  # advancing to the next result would buffer the rest
                         results.append((QueryStatus.RESULT_TOO_LARGE, []))
                         return
@@ -121,7 +122,7 @@ class PolicySqlSession:
             except SqlStatementRejected:
                 if (
                     self._postgresql_executor is None
-                    or not self._postgresql_executor.should_retry()
+                    or not self._postgresql_executor.should_retry_with_type_cast()
                 ):
                     raise
             except DatabaseUnavailable:

@@ -65,7 +65,7 @@ class PostgresqlStatements:
         # the connection whose loaders have been replaced
         self._connection_with_raw_loaders: object = None
 
-    def should_retry(self) -> bool:
+    def should_retry_with_type_cast(self) -> bool:
         """Return True if the last statement should be run again because a type cast was just added.
 
         That happens when PostgreSQL could not infer a parameter's type. The result is True only

@@ -214,7 +214,7 @@ class StorageProcess:
             QueryKind.SYNC_DIALOGS: self._handle_dlg_db_sync_command,
             QueryKind.RESTORE_DIALOGS: self._handle_dlg_restore_db_command,
             QueryKind.ENABLE_OR_DISABLE_DATABASE: self.enable_or_disable_database,
-            QueryKind.RELOAD_GATEWAYS: self.gateway_loader.request_load,
+            QueryKind.RELOAD_GATEWAYS: self.gateway_loader.on_reload_requested,
             QueryKind.PROVISIONING_SYNC_FROM_PEER: self.provisioning_replicator.on_peer_message,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
         }
@@ -358,7 +358,7 @@ class StorageProcess:
         The changes are read from a log in shared memory. If that log has overflowed, all records
         are queued. Return the number of log entries read.
         """
-        changes = self.table_change_reader.encode_unread_changes(
+        changes = self.table_change_reader.read_next_changes(
             MAX_TABLE_CHANGES_PER_TICK, int(now * 1_000)
         )
         self.database_set.queue_changes(changes)
@@ -383,7 +383,7 @@ class StorageProcess:
             if not self.database_set.flush(table_id):
                 is_written = False
             elif table_id == LOCATION_TABLE_ID:
-                self.log_of_writes_rejected_by_db.add(
+                self.log_of_writes_rejected_by_db.publish_rejected_writes(
                     self.database_set.pop_rejected_writes(), position
                 )
                 self.table_change_ring.set_processed_position(
@@ -459,7 +459,9 @@ class StorageProcess:
                 self.handler_by_query_kind[query.kind](query)
         if users:
             self.query_handler.handle_subscriber_batch(users)
-            self.subscriber_preloader.on_individual_lookups(len(users), time.monotonic())
+            self.subscriber_preloader.count_lookups_and_preload_on_burst(
+                len(users), time.monotonic()
+            )
         return 0 < policy_sql_count == len(messages)
 
     def _handle_ul_flush_command(self, _query: StorageQuery) -> None:

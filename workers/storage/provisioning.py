@@ -23,8 +23,8 @@ from proxy.storage.row_messages import (
     DatabaseSyncResponse,
     decode_database_sync_message,
     encode_checksum_announcement,
+    encode_database_sync_response,
     encode_sync_request,
-    encode_sync_response,
     table_names_hash,
 )
 from workers.runtime.child import ChildProcessContext
@@ -264,7 +264,7 @@ class ProvisioningSyncThread:
             self._post_to_main_loop(
                 (
                     node,
-                    encode_sync_response(
+                    encode_database_sync_response(
                         self._table_names_hash,
                         self._row_replication_state.build_sync_response(*content),
                     ),

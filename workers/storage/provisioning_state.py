@@ -20,7 +20,7 @@ from proxy.storage import schema
 from proxy.storage.provisioned import (
     NODE_ID_BITS_IN_VERSION,
     SYNC_BUCKET_COUNT,
-    ProvisionedRecordState,
+    ProvisionedRecordVersionAndChecksums,
     ProvisioningChecksumIndex,
     initial_record_version,
     is_mass_deletion,
@@ -53,7 +53,7 @@ _TOMBSTONE_LIFETIME_MS: Final = 90 * 86_400_000
 _MASS_DELETE_REPLICATION_DELAY_MS: Final = 60_000
 RECORDS_PER_QUERY: Final = 128
 _MAX_RECORD_BYTES: Final = 131_072  # per record, because its message must pass between processes
-_STATE_OF_UNKNOWN_RECORD: Final = ProvisionedRecordState(0, 0, 0)
+_STATE_OF_UNKNOWN_RECORD: Final = ProvisionedRecordVersionAndChecksums(0, 0, 0)
 
 _TABLE_UPDATE_TIMES_QUERY: Final = text(
     "SELECT table_name, update_time, update_time > NOW() - INTERVAL 2 SECOND AS is_new"
@@ -129,13 +129,15 @@ class ProvisioningSyncState:
         rows = connection.execute(query).all()
         for record_id, table, *state in rows:
             if table in self.record_index.record_states_by_table:
-                self.record_index.set_record_state(table, record_id, ProvisionedRecordState(*state))
+                self.record_index.set_record_version_and_checksums(
+                    table, record_id, ProvisionedRecordVersionAndChecksums(*state)
+                )
         return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
 
     def _store_record_replication_states(
         self,
         connection: Connection,
-        states: Sequence[tuple[str, list[str], ProvisionedRecordState]],
+        states: Sequence[tuple[str, list[str], ProvisionedRecordVersionAndChecksums]],
     ) -> None:
         """Write the replication version and checksums of the given provisioned records to the
         replication state table.
@@ -276,14 +278,14 @@ class ProvisioningSyncState:
             _replication_state_columns.here,
         )
         stored_states = {
-            record_id: (orjson.loads(key), ProvisionedRecordState(*state))
+            record_id: (orjson.loads(key), ProvisionedRecordVersionAndChecksums(*state))
             for record_id, key, *state in self.read_only_database.fetch_rows(
                 query.where(_replication_state_columns.id.in_(record_ids))
             )
         }
         keys: KeyColumnValuesPerRecord = []
         changed_records: list[tuple[list[str], int, int]] = []
-        restored: dict[int, ProvisionedRecordState] = {}
+        restored: dict[int, ProvisionedRecordVersionAndChecksums] = {}
         for record_id in record_ids:
             key, state = stored_states.get(record_id, ([], _STATE_OF_UNKNOWN_RECORD))
             key = scan_result.keys_by_record_id.get(record_id, key)
@@ -296,7 +298,7 @@ class ProvisioningSyncState:
         if changed_records:
             self._record_local_changes(table, changed_records, now_ms)
         for record_id, state in restored.items():
-            self.record_index.set_record_state(table, record_id, state)
+            self.record_index.set_record_version_and_checksums(table, record_id, state)
         return keys
 
     def _record_local_changes(
@@ -316,12 +318,14 @@ class ProvisioningSyncState:
                 version = next_record_version(
                     now_ms, self.node_id, previous.version if previous else 0
                 )
-            new_states.append((table, key, ProvisionedRecordState(version, checksum, checksum)))
+            new_states.append(
+                (table, key, ProvisionedRecordVersionAndChecksums(version, checksum, checksum))
+            )
         self.writable_database.run_in_transaction(
             lambda connection: self._store_record_replication_states(connection, new_states)
         )
         for (_, record_id, _), (_, _, state) in zip(changed_records, new_states, strict=True):
-            self.record_index.set_record_state(table, record_id, state)
+            self.record_index.set_record_version_and_checksums(table, record_id, state)
 
     # -- Synchronization with peers ----------------------------------------------------------------
 
@@ -426,8 +430,11 @@ class ProvisioningSyncState:
         records_by_table: dict[str, list[ProvisionedRecord]] = defaultdict(list)
         for record in response.records:
             record_id = record_id_for_key(record.table, record.key)
-            if record.table in self.provisioned_tables_by_name and self.record_index.needs_update(
-                record.table, record_id, record.version, record.checksum
+            if (
+                record.table in self.provisioned_tables_by_name
+                and self.record_index.should_accept_peer_record(
+                    record.table, record_id, record.version, record.checksum
+                )
             ):
                 records_by_table[record.table].append(record)
         for name, records in records_by_table.items():
@@ -460,7 +467,7 @@ class ProvisioningSyncState:
             return
         for _, key, state in states:
             record_id = record_id_for_key(table.name, key)
-            self.record_index.set_record_state(table.name, record_id, state)
+            self.record_index.set_record_version_and_checksums(table.name, record_id, state)
             self.replication_errors.pop((table.name, record_id), None)
             self._changed_keys_not_yet_returned.setdefault(table.name, []).append(key)
             # If this write is undone before the next scan, pages and checksums would look
@@ -474,7 +481,7 @@ class ProvisioningSyncState:
         table: ReplicatedSqlTable,
         columns: list[str],
         records: Sequence[ProvisionedRecord],
-    ) -> list[tuple[str, list[str], ProvisionedRecordState]]:
+    ) -> list[tuple[str, list[str], ProvisionedRecordVersionAndChecksums]]:
         keys = [record.key for record in records]
         local_rows = table.fetch_records(connection, keys)
         pairs: list[tuple[list[ProvisionedRow], list[list[Any]]]] = []
@@ -499,7 +506,9 @@ class ProvisioningSyncState:
                 (
                     table.name,
                     record.key,
-                    ProvisionedRecordState(record.version, record.checksum, local_checksum),
+                    ProvisionedRecordVersionAndChecksums(
+                        record.version, record.checksum, local_checksum
+                    ),
                 )
             )
         if new_states:

@@ -65,7 +65,9 @@ class RowCacheInvalidator:
         if gateway_tables & {
             DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes
         }:
-            self._gateway_loader.request_load(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
+            self._gateway_loader.on_reload_requested(
+                StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])
+            )
         if _KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
             self._invalidate_users(changes)
 

@@ -25,7 +25,7 @@ class BulkRowUpserter:
 
     def __init__(self, rows: statements.VersionColumn, dialect: Dialect) -> None:
         self._sql, names = _compile_positional(
-            statements.upsert_unless_older(rows, dialect_family(dialect)), dialect
+            statements.build_upsert_keeping_newer_row(rows, dialect_family(dialect)), dialect
         )
         self._sql_parameter_getter = itemgetter(*names)
 
@@ -62,14 +62,14 @@ class BulkContactRefresher:
 
 
 def split_into_write_chunks(
-    rows: Sequence[RowT], count: int = WRITE_CHUNK_ROWS
+    rows: Sequence[RowT], max_rows_per_chunk: int = WRITE_CHUNK_ROWS
 ) -> Iterator[Sequence[RowT]]:
-    """Split rows into chunks of at most `count` rows.
+    """Split rows into chunks of at most `max_rows_per_chunk` rows.
 
     The default is small enough that even a slow database writes a chunk within seconds.
     """
-    for start in range(0, len(rows), count):
-        yield rows[start : start + count]
+    for start in range(0, len(rows), max_rows_per_chunk):
+        yield rows[start : start + max_rows_per_chunk]
 
 
 def dialect_family(dialect: Dialect) -> str:

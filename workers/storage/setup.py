@@ -157,7 +157,7 @@ def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[
     return run_in_db_transaction(_ensure_sqlite_file(url), operation)
 
 
-def writable_urls(urls: Sequence[str]) -> Iterator[str]:
+def filter_writable_database_urls(urls: Sequence[str]) -> Iterator[str]:
     """Yield those database URLs whose SQL server accepts writes.
 
     Raise SipherdError if all of the servers are read-only.

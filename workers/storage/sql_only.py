@@ -200,7 +200,7 @@ class SqlOnlyRegistrar:
                 )
                 bindings.append(binding)
                 versions[int(row["contact_id"])] = binding.replication_version
-                self.preserved_opensips_column_values.store_row(aor, row)
+                self.preserved_opensips_column_values.cache_opensips_only_columns(aor, row)
         return bindings, make_cached_row_versions(versions.items())
 
     def _store_in_table_for_current_aor(self, aor: bytes, bindings: list[Binding]) -> None:
@@ -290,7 +290,7 @@ class SqlOnlyRegistrar:
         now = clock.fetch_server_time(connection)
         reader = LocationRowReader(self.domain, clock.to_unix_time, not self.omitted_domain)
         expired_rows = connection.execute(statements.select_expired_contacts(), {"now": now}).all()
-        delete = statements.delete_expired_contact()
+        delete = statements.build_delete_for_expired_contact()
         return [  # skip rows that were just refreshed, or deleted by another server
             reader.read_binding(dict(row._mapping))
             for row in expired_rows

@@ -47,14 +47,14 @@ class MirroredDatabase:
             database.breaker.consecutive_failure_count or (database.is_read_only and self.mirrors)
         )
 
-    def is_write_failure_fatal(self, mirror: MirroredTable[Any]) -> bool:
-        """Return True if a failure to write the table of `mirror` must take this database out of
-        use.
+    def does_write_failure_disable_database(self, mirrored_table: MirroredTable[Any]) -> bool:
+        """Return True if a failure to write the table of `mirrored_table` must take this database
+        out of use.
 
         A failed write of dialogs does so only if the whole database is down or read-only. A failed
         write of any table whose mirror sets `is_required_for_database_health` always does.
         """
-        return mirror.is_required_for_database_health or self.is_unusable
+        return mirrored_table.is_required_for_database_health or self.is_unusable
 
 
 class DatabaseFailoverGroup:
@@ -143,7 +143,7 @@ class DatabaseFailoverGroup:
             try:
                 self._sync_table_with_database(mirror)
             except DatabaseUnavailable:
-                if store.is_write_failure_fatal(mirror):
+                if store.does_write_failure_disable_database(mirror):
                     return False
         return True
 
@@ -195,7 +195,9 @@ class DatabaseFailoverGroup:
                     mirror.flush()
                     mirror.mark_changes_persisted_until(queued_until)
                 except DatabaseUnavailable:
-                    is_written = is_written and not store.is_write_failure_fatal(mirror)
+                    is_written = is_written and not store.does_write_failure_disable_database(
+                        mirror
+                    )
         if is_written:
             return True
         working = [store for store in self.active_databases if not store.is_unusable]

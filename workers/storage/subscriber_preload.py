@@ -55,7 +55,7 @@ class SubscriberPreloader:
         self.next_preload_at = 0.0
         self.last_row_id = -1  # id of the last row read; -1 if no preload is running
 
-    def on_individual_lookups(self, user_count: int, now: float) -> None:
+    def count_lookups_and_preload_on_burst(self, user_count: int, now: float) -> None:
         """Record that `user_count` subscribers were looked up individually in the database. After
         many such lookups in a short time, start loading all subscribers into the cache.
         """

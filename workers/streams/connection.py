@@ -128,7 +128,7 @@ class StreamConnection(TimerOwner):
         """Remove and return the last bytes to send before the connection is closed.
 
         They are the queued output followed, where applicable, by a WebSocket close frame and a TLS
-        close_notify.
+        build_close_notify_alert.
         """
         if self.state != STATE_OPEN or self.bytes_awaiting_writable_socket:
             return b""
@@ -141,7 +141,9 @@ class StreamConnection(TimerOwner):
                 websocket.build_frame(websocket.OPCODE_CLOSE, reason.to_bytes(2, "big"))
             )
         output = self.take_output()
-        return output if self.tls_layer is None else output + self.tls_layer.close_notify()
+        return (
+            output if self.tls_layer is None else output + self.tls_layer.build_close_notify_alert()
+        )
 
     def framing_error(self) -> BadMessage | None:
         """Return the framing error that prevents further reading, or None."""

@@ -237,7 +237,7 @@ class ConnectionEventLoop(OpenConnections):
         output = self._pop_pending_output(connection)
         self.write(connection, output)
         if connection.state == STATE_OPEN:
-            self.end_handshake(connection)
+            self.remove_from_pending_handshakes(connection)
             if rest:
                 self._process_plaintext(connection, rest)
             elif not output:
@@ -365,7 +365,7 @@ class ConnectionEventLoop(OpenConnections):
                 )
             if connection is None or (connection.is_half_closed and not is_response(data)):
                 self.counters.add(counter_ids.MESSAGES_TO_CLOSED_CONNECTIONS, 1)
-                self.dispatcher.report_unsent_request(data)
+                self.dispatcher.notify_worker_of_send_failure(data)
             else:
                 data = ensure_content_length(data)
                 self._update_transactions_on_send(connection, data)
@@ -489,7 +489,7 @@ class ConnectionEventLoop(OpenConnections):
                 self.close(connection, "invalid TLS server name")
                 return
             if connection.state == STATE_OPEN:
-                self.end_handshake(connection)
+                self.remove_from_pending_handshakes(connection)
             self.write(connection, self._pop_pending_output(connection))
         elif connection.bytes_awaiting_writable_socket:
             connection.bytes_awaiting_writable_socket = self._write_to_socket(

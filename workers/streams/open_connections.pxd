@@ -37,7 +37,7 @@ cdef class OpenConnections(ConnectionCallbacks):
     cdef dict logged_connect_failures
     cdef readonly double now
     cdef readonly long long wall_ns
-    cpdef end_handshake(self, StreamConnection connection)
+    cpdef remove_from_pending_handshakes(self, StreamConnection connection)
     @cython.locals(flow=uint64_t, slot=int, connection=StreamConnection)
     cpdef StreamConnection find_or_connect(self, bytes sockaddr, int listener)
     cpdef bint awaits_response(self, StreamConnection connection, double now) except *

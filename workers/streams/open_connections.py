@@ -176,7 +176,7 @@ class OpenConnections(ConnectionCallbacks):
         self.connection_limiter.pending_handshake_count += 1
         self.timers.start(self.now, timeout_s, connection, HANDSHAKE_TIMER_ID)
 
-    def end_handshake(self, connection: StreamConnection) -> None:
+    def remove_from_pending_handshakes(self, connection: StreamConnection) -> None:
         """Stop counting a connection as handshaking, whether it succeeded or not."""
         if connection in self.connections_in_handshake:
             del self.connections_in_handshake[connection]
@@ -193,7 +193,7 @@ class OpenConnections(ConnectionCallbacks):
         """
         for connection in list(self.connections_in_handshake):
             if self.now - connection.last_received_at >= HANDSHAKE_STALLED_AFTER_S:
-                self.end_handshake(connection)
+                self.remove_from_pending_handshakes(connection)
                 self.stalled_handshakes[connection] = None
         while len(self.stalled_handshakes) > self.connection_limiter.limits.max_connections // 10:
             self.close(next(iter(self.stalled_handshakes)), "too many idle connections")
@@ -352,7 +352,7 @@ class OpenConnections(ConnectionCallbacks):
         """
         if self.awaits_response(connection, self.now):
             for data in self.pending_sent_sip_requests.drop_connection(connection):
-                self.dispatcher.report_unsent_request(data)
+                self.dispatcher.notify_worker_of_send_failure(data)
 
     def close(self, connection: StreamConnection, reason: str) -> None:
         """Close a connection and release its resources; `reason` is logged."""
@@ -370,7 +370,7 @@ class OpenConnections(ConnectionCallbacks):
             output = connection.pop_final_bytes_before_close()
             if output:
                 transmit(connection.fd, output)
-        self.end_handshake(connection)
+        self.remove_from_pending_handshakes(connection)
         connection.state = STATE_CLOSED
         self.flows.mark_connection_closed(connection.flow_table_slot)
         del self.connections[connection.fd]

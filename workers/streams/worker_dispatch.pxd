@@ -25,7 +25,7 @@ cdef class WorkerDispatcher:
     cdef readonly object seen_worker_table_version
     cpdef dispatch(self, uint32_t call_id_hash, int listener, Address source, long long received_ns,
                   bytes data)
-    cpdef report_unsent_request(self, bytes data)
+    cpdef notify_worker_of_send_failure(self, bytes raw_message)
     @cython.locals(worker_index=int, inbox=InterProcessQueue)
     cdef _push_to_worker_inbox(self, uint32_t call_id_hash, int listener, bytes sockaddr,
         long long received_ns, bytes data)

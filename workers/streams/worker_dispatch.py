@@ -59,15 +59,15 @@ class WorkerDispatcher:
         """
         self._push_to_worker_inbox(call_id_hash, listener, source.sockaddr, received_ns, data)
 
-    def report_unsent_request(self, data: bytes) -> None:
+    def notify_worker_of_send_failure(self, raw_message: bytes) -> None:
         """Tell the owning worker that its request could not be sent. Responses are just dropped."""
-        if not data.startswith(SIP_STATUS_LINE_PREFIX):
+        if not raw_message.startswith(SIP_STATUS_LINE_PREFIX):
             self._push_to_worker_inbox(
-                datagram_call_id_hash(data),
+                datagram_call_id_hash(raw_message),
                 LISTENER_ID_FOR_IPC_MESSAGES,
                 b"",
                 0,
-                _PREFIX_OF_SEND_FAILURE_REPORT + data,
+                _PREFIX_OF_SEND_FAILURE_REPORT + raw_message,
             )
 
     def _push_to_worker_inbox(

@@ -110,11 +110,11 @@ class RollingWorkerRestart:
             slot.pid and self._worker_table.lifecycle_phase(slot.index) for slot in slots
         )
 
-    def is_slot_in_new_generation(self, slot: ChildProcessSlot) -> bool:
+    def is_starting_replacement_worker(self, child_slot: ChildProcessSlot) -> bool:
         """Return True if a child process is one of the new workers that are starting up."""
         return (
             self.starting_generation is not None
-            and slot.generation == self.starting_generation.number
+            and child_slot.generation == self.starting_generation.number
         )
 
     @property

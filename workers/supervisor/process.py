@@ -35,7 +35,7 @@ from workers.supervisor.sockets import is_any_listen_address_local
 from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, SystemCalls, describe_error
 from workers.supervisor.upgrade import LiveUpgradeProcedure
-from workers.supervisor.validation import ValidationProcess
+from workers.supervisor.validation import ReloadOrUpgradeValidator
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class ReloadAndUpgradeQueue:
         slots: list[ChildProcessSlot],
     ) -> None:
         self._worker_generations = generations
-        self._validation_process = ValidationProcess(system)
+        self._validation_process = ReloadOrUpgradeValidator(system)
         self._reload_procedure = ReloadProcedure(
             resources, generations, slots, self._validation_process
         ).run_steps
@@ -437,7 +437,7 @@ class Supervisor:
             )
         elif isinstance(
             decision, StopServerDecision
-        ) and self.worker_generations.is_slot_in_new_generation(slot):
+        ) and self.worker_generations.is_starting_replacement_worker(slot):
             self.worker_generations.abandon_new_generation(decision.reason)
         elif isinstance(decision, StopServerDecision):
             self.log.error("giving up", reason=decision.reason)

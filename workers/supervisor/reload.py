@@ -29,7 +29,11 @@ from workers.settings.reloadable import (
 from workers.supervisor.slots import ChildProcessSlot
 from workers.supervisor.steps import ReloadOrUpgradeSteps, WaitCondition
 from workers.supervisor.system import RESOURCE_SHORTAGE_ERRORS, describe_error
-from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, ValidationProcess
+from workers.supervisor.validation import (
+    EXIT_OUT_OF_MEMORY,
+    MAX_OUTPUT_BYTES,
+    ReloadOrUpgradeValidator,
+)
 from workers.system import memory, priority
 
 if TYPE_CHECKING:
@@ -59,7 +63,7 @@ class ReloadProcedure:
     supervisor_resources: SupervisorResources
     worker_generations: RollingWorkerRestart
     child_slots: list[ChildProcessSlot]
-    validation_process: ValidationProcess
+    validation_process: ReloadOrUpgradeValidator
 
     def run_steps(self) -> ReloadOrUpgradeSteps[None]:
         """Run one reload as a generator that yields the conditions it waits for.
@@ -122,7 +126,7 @@ class ReloadProcedure:
         too. Raise SipherdError if a process cannot apply the configuration or does not respond in
         time.
         """
-        self.supervisor_resources.config_reload_state.ask_processes_to_prepare()
+        self.supervisor_resources.config_reload_state.ask_processes_to_prepare_reload()
         self.supervisor_resources.wake_all_children()
         yield WaitCondition(
             lambda: (

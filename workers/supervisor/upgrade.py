@@ -32,7 +32,7 @@ from workers.supervisor.upgrade_state import (
     build_rollback_state,
     exec_with_state,
 )
-from workers.supervisor.validation import ValidationProcess
+from workers.supervisor.validation import ReloadOrUpgradeValidator
 from workers.system.pure_python import unset_pure_python_env_var
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
@@ -58,7 +58,7 @@ class LiveUpgradeProcedure:
     supervisor_resources: SupervisorResources
     worker_generations: RollingWorkerRestart
     child_slots: list[ChildProcessSlot]
-    dry_run_process: ValidationProcess
+    dry_run_process: ReloadOrUpgradeValidator
     is_reload_pending: Callable[[], bool]
 
     # -- the old version ---------------------------------------------------------------------------
@@ -96,7 +96,7 @@ class LiveUpgradeProcedure:
         exit, lines = yield from self.dry_run_process.run(
             partial(_exec_dry_run, program, state), timeout_s
         )
-        return parse_dry_run_result(exit, lines)
+        return parse_version_from_upgrade_dry_run(exit, lines)
 
     def _build_upgrade_state(self) -> UpgradeState:
         generations = [
@@ -266,13 +266,13 @@ def _exec_dry_run(program: ServerCommandLine, state: UpgradeState, report_fd: in
     exec_with_state(program, state, {UPGRADE_DRY_RUN_ENV_VAR: "1"})
 
 
-def parse_dry_run_result(exit: ProcessExit, lines: list[str]) -> str:
+def parse_version_from_upgrade_dry_run(process_exit: ProcessExit, output_lines: list[str]) -> str:
     """Return the program version that an upgrade's dry run reported; raise `SipherdError` if the
     dry run failed.
     """
-    last_line = lines[-1] if lines else "no output"
-    if exit.code != 0:
-        raise SipherdError(f"{last_line[-MAX_ERROR_MESSAGE_CHARS:]} ({exit})")
+    last_line = output_lines[-1] if output_lines else "no output"
+    if process_exit.code != 0:
+        raise SipherdError(f"{last_line[-MAX_ERROR_MESSAGE_CHARS:]} ({process_exit})")
     try:
         return str(orjson.loads(last_line)["version"])
     except (orjson.JSONDecodeError, KeyError, TypeError):

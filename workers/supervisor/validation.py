@@ -24,7 +24,7 @@ MAX_OUTPUT_BYTES: Final = 65_536
 EXIT_OUT_OF_MEMORY: Final = os.EX_OSERR
 
 
-class ValidationProcess:
+class ReloadOrUpgradeValidator:
     """Runs the test of a new configuration or program version in a forked process.
 
     A crash or hang during that test therefore cannot harm the running server.

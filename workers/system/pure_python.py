@@ -47,7 +47,7 @@ def is_compiled() -> bool:
     return spec is not None and not str(spec.origin).endswith(".py")
 
 
-def select_compiled_or_source() -> None:
+def use_pure_python_unless_fully_compiled() -> None:
     """Import only Python sources unless all compiled modules are present."""
     if not is_compiled():
         sys.meta_path.insert(0, PurePythonImportFinder())

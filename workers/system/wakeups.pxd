@@ -13,7 +13,7 @@ cdef class ChangeLogNotifier:
     cpdef wake_readers(self)
 
 @cython.locals(request_id=uint32_t)
-cpdef wake_inbox_owner(InterProcessQueue inbox, object eventfd)
+cpdef wake_process_reading_inbox(InterProcessQueue inbox, object eventfd)
 @cython.locals(inbox=InterProcessQueue)
 cpdef wake_inbox_owners(dict inboxes, list eventfds)
 cpdef signal_eventfd(object eventfd)

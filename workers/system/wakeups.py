@@ -61,7 +61,7 @@ class EventfdWakeupListener:
         self._poll.poll(0)
 
 
-def wake_inbox_owner(inbox: InterProcessQueue, eventfd: int) -> None:
+def wake_process_reading_inbox(inbox: InterProcessQueue, eventfd: int) -> None:
     """Wake the process that reads an inbox, if it is asleep; call this after
     `InterProcessQueue.push`.
 
@@ -79,7 +79,7 @@ def wake_inbox_owners(inboxes: dict[int, InterProcessQueue], eventfds: list[int]
     `inboxes` maps the index of each such process to its inbox, and is cleared afterwards.
     """
     for index, inbox in inboxes.items():
-        wake_inbox_owner(inbox, eventfds[index])
+        wake_process_reading_inbox(inbox, eventfds[index])
     inboxes.clear()
 
 

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.batch_scan import iter_batches
-from proxy.shm.table_integrity import copy_integrity_metadata, init_intact_since_timestamp
+from proxy.shm.table_integrity import copy_data_loss_detection_fields, init_intact_since_timestamp
 from workers.settings.sections import Config
 from workers.tables.file_specs import (
     SharedFileSpec,
@@ -99,7 +99,7 @@ def open_and_resize_table(
     record adds to the table's running total, such as its number of contacts.
     """
     path, log = context.directory / name, context.log
-    table = attach_existing_file(
+    table = open_shared_file_or_quarantine(
         path, partial(table_class.open_and_recover, boot_id=context.boot_id), log.error
     )
     if table is None:
@@ -127,7 +127,7 @@ def open_and_resize_table(
         reason, record_count = "the records are too large", table.count
         log.warning("table not resized", reason=reason, file=path, have=record_count, want=capacity)
         return table
-    copy_integrity_metadata(table, resized)
+    copy_data_loss_detection_fields(table, resized)
     log.info("table resized", file=path, records=resized.count, capacity=capacity)
     table.close()
     new_path.rename(path)
@@ -144,10 +144,10 @@ def create_table_file(
     return table_class.create(path, capacity, seed=seed, boot_id=context.boot_id, created_at=now)
 
 
-def attach_existing_file(
-    path: Path, attach: Callable[[str], FileT], log_error: Callable[..., None]
+def open_shared_file_or_quarantine(
+    path: Path, open_file: Callable[[str], FileT], log_error: Callable[..., None]
 ) -> FileT | None:
-    """Open an existing shared file by calling `attach`; return None if it is missing or corrupt.
+    """Open an existing shared file by calling `open_file`; return None if it is missing or corrupt.
 
     A corrupt file is renamed, so that a new one can be created. Raise ShmUnavailable if the file
     may be intact but cannot be opened.
@@ -155,7 +155,7 @@ def attach_existing_file(
     if not path.exists():
         return None
     try:
-        return attach(str(path))
+        return open_file(str(path))
     except ShmUnavailable:
         raise
     except ShmError as error:

@@ -25,7 +25,7 @@ BANS_TABLE_NAME: Final = ""  # name of the flood guard's ban table
 RECORDS_PER_TABLE_SCAN_BATCH: Final = 1_000
 
 
-def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
+def build_script_table_file_specs(config: Config) -> list[SharedFileSpec]:
     """Return the declarations of the shared files for the policy's key-value (script) tables.
 
     Each table has its own file. If flood bans are enabled, a table for the bans is included.

@@ -57,7 +57,7 @@ from workers.tables.file_specs import (
     make_non_persistent_file_spec,
     make_reopen_function_for_upgrade,
 )
-from workers.tables.script_tables import declare_script_table_files, restore_bans
+from workers.tables.script_tables import build_script_table_file_specs, restore_bans
 from workers.tables.users import AccessControlTables
 
 CHANGE_RING_CAPACITY_UNITS: Final = 65_536
@@ -306,7 +306,7 @@ def open_all_shared_tables(
                 opened["change_ring"], file.table_id_in_change_log
             )
     scripts = {}
-    for file in declare_script_table_files(context.config):
+    for file in build_script_table_file_specs(context.config):
         scripts[file.shared_tables_field_name] = open_file(file)
         scripts[file.shared_tables_field_name].enable_change_log(
             opened["change_ring"], file.table_id_in_change_log

@@ -21,7 +21,7 @@ from workers.tables.file_specs import (
     TableSetupContext,
     make_reopen_function_for_upgrade,
 )
-from workers.tables.persistent import attach_existing_file, create_table_file
+from workers.tables.persistent import create_table_file, open_shared_file_or_quarantine
 
 _DB_QUERY_CACHE_FILE: Final = "answers.table"
 _NONCES_FILE: Final = "nonces.table"
@@ -140,7 +140,7 @@ def _reuse_or_create_file(
     `create` makes an empty file. Discarding the old file is safe because its contents can be
     fetched again.
     """
-    file = attach_existing_file(context.directory / name, attach, context.log.error)
+    file = open_shared_file_or_quarantine(context.directory / name, attach, context.log.error)
     if file is not None:
         if matches_settings(file):
             return file

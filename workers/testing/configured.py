@@ -16,7 +16,7 @@ from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
 from proxy.features.media.bypass import configure_media_bypass
-from proxy.features.media.hooks import install_media
+from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relays import MediaRelayClient
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
@@ -195,7 +195,7 @@ class _FakeMediaRelays:
         table = GatewayTable.create(None, sum(map(len, sets.values())))
         self._relay_client = MediaRelayClient(worker, table, self._respond_to_ng_command, "kit")
         self._relay_client.set_relays(wrap_media_relays_as_gateways(sets, table))
-        install_media(worker, MediaAnchor(worker, self._relay_client))
+        install_media_anchoring(worker, MediaAnchor(worker, self._relay_client))
         worker.features[MediaAnchor].music_on_hold_path = settings.music
         configure_media_bypass(worker, settings.when_unavailable)
 

@@ -25,7 +25,7 @@ def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
         url = url.removeprefix(CERTIFICATE_LOOKUP_URL_PREFIX)
         result = web.start_lookup(url, None, "", settings.timeout_seconds, worker.now).outcome()
         if not result.failure:
-            validated = TrustStore(settings).validate(result.body, time.time())
+            validated = TrustStore(settings).validate_certificate_chain(result.body, time.time())
             result = HttpResult(200, validated.encode())
         lookup = HttpLookup()
         lookup.finish(result)

@@ -19,10 +19,10 @@ from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
-    add_advertised_hosts_as_local,
     build_gateways,
     decode_routing_rules,
     sync_gateway_disabled_flags,
+    treat_advertised_hosts_as_local,
 )
 from workers.settings.gateways import GatewaySetSettings
 
@@ -51,7 +51,7 @@ class FakeGateways:
             source, self._gateway_state_table, lambda: 0.0
         )
         gateways.configure_failover_timeouts(validated)
-        add_advertised_hosts_as_local(fake_worker.worker, source.gateway_sets)
+        treat_advertised_hosts_as_local(fake_worker.worker, source.gateway_sets)
         if routes:
             gateways.dynamic_router = _build_fake_router(gateways, routes)
         sync_gateway_disabled_flags(source, self._gateway_state_table, None)

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from proxy.api.worker import configure_for_policy, create_worker_context
+from proxy.api.worker import configure_worker_for_policy, create_worker_context
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
 from proxy.core.local_names import ServerIdentity
@@ -192,7 +192,7 @@ class FakeWorker:
             )
             set_dialog_tracker(self.worker, tracker)
             self.bridged_calls = enable_bridging(self.worker, tracker)
-        configure_for_policy(
+        configure_worker_for_policy(
             self.worker,
             self.script.on_reply,
             self.script.on_branch,
@@ -202,7 +202,7 @@ class FakeWorker:
         self.worker.trying_delay_s = self.trying_delay_s
         self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
         self.core.policy_rewrites_caller_id = self.script.may_rewrite_from_header
-        self.core.set_ack_routing_by_policy(self.script.handles_acks)
+        self.core.set_pass_unmatched_acks_to_policy(self.script.handles_acks)
         if self.dialogs is not None:
             self.bridged_calls.resume_transfer_callback = partial(resume_transfer, self.core)
         self.sync_clock()
@@ -284,7 +284,7 @@ class FakeWorker:
             for data, destination, listener, transaction in outbox:
                 if destination in self.unreachable_addresses:
                     if transaction is not None:
-                        self.layer.run_transition(
+                        self.layer.apply_event_to_state_machine(
                             transaction, TRANSPORT_ERROR_STIMULUS, None, self.now
                         )
                 else:

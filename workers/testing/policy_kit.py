@@ -273,11 +273,6 @@ def _hex_digest(algorithm: str, text: str) -> str:
     return hashlib.new(name, text.encode(), usedforsecurity=False).hexdigest()
 
 
-def md5(text: str) -> str:
-    """Return the MD5 hex digest of `text`."""
-    return _hex_digest("MD5", text)
-
-
 class FakeWebServers(HttpLookupClient):
     """Fake HTTP servers for a policy's lookups; URLs not in `answers` are unreachable."""
 
@@ -652,15 +647,15 @@ class PolicyKit:
         return _build_datagram(head, body)
 
 
-def build_via_line(sender: Address, number: int) -> str:
-    """Build the Via header line for a request from the address `sender`. `number` makes the branch
-    parameter unique.
+def build_via_line(sender: Address, branch_number: int) -> str:
+    """Build the Via header line for a request from the address `sender`. `branch_number` makes the
+    branch parameter unique.
     """
     transport, hostport = (
         TRANSPORT_NAMES[sender.transport].decode().upper(),
         sender.hostport.decode(),
     )
-    return f"Via: SIP/2.0/{transport} {hostport};branch=z9hG4bK-kit-{number};rport"
+    return f"Via: SIP/2.0/{transport} {hostport};branch=z9hG4bK-kit-{branch_number};rport"
 
 
 def as_datagram(text: str) -> bytes:

@@ -21,7 +21,7 @@ from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.history import EventHistoryWriter
 
@@ -64,7 +64,7 @@ class DialogExpirySweep(DialogSweep):
 
     def on_ongoing_dialog_timer(self, dialog: Dialog) -> None:
         """Handle an expired timer of a live dialog by notifying the worker that owns the call."""
-        send_to_worker_of_call(
+        send_to_worker_owning_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from proxy.shm.event_file import EventRingFile
-from workers.tables.persistent import attach_existing_file
+from workers.tables.persistent import open_shared_file_or_quarantine
 
 FileT = TypeVar("FileT", bound=EventRingFile)
 
@@ -22,7 +22,7 @@ def open_event_file(
     A missing file is created with `size` bytes. A file of another size is recreated, and its events
     are copied over.
     """
-    existing = attach_existing_file(path, kind.open_exclusive, log_error)
+    existing = open_shared_file_or_quarantine(path, kind.open_exclusive, log_error)
     if existing is not None and existing.file_size_bytes == size:
         return existing
     temporary = path.with_suffix(".new")
@@ -30,6 +30,6 @@ def open_event_file(
     kind.create(str(temporary), size).close()
     file = kind.open_exclusive(str(temporary))
     if existing is not None:
-        file.copy_from(existing)
+        file.copy_events_from(existing)
     temporary.rename(path)
     return file

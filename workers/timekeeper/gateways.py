@@ -40,7 +40,7 @@ from workers.runtime.gateways import (
     sync_gateway_disabled_flags,
     unique_gateway_entries,
 )
-from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 from workers.runtime.recurrence import RoutingScheduleEvaluator
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.registrations import OutboundRegisterScheduler
@@ -175,7 +175,7 @@ class GatewayHealthMonitor:
             f"probe-{self._ping_sequence_number}-{int(now * 1_000):x}@node{self._node_id}".encode()
         )
         message = call_id + b"\0" + entry.name.encode()
-        if send_to_worker_of_call(
+        if send_to_worker_owning_call(
             self._process_context, call_id, InternalMessage.PROBE_GATEWAY, message
         ):
             self._last_ping_at[entry.name] = now

@@ -156,7 +156,7 @@ class EventHistoryWriter:
             except ShmError:  # possibly an event from another program version
                 continue
             finally:
-                events.consume_peeked()
+                events.remove_peeked_message()
             if index % _EVENTS_PER_CPU_YIELD == 0:
                 self._process_context.heartbeat_and_yield_cpu()
 

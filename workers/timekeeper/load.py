@@ -17,7 +17,7 @@ from proxy.limits import algorithms, counters
 from proxy.limits.pid_controller import (
     PidControllerState,
     controller_state_from_drop_rate,
-    run_pid_step,
+    run_pid_controller_step,
 )
 from proxy.shm import rate_limit_admin
 from workers.runtime.child import ChildProcessContext
@@ -130,7 +130,9 @@ class SystemLoadSampler:
             state = self._pid_controller_states.get(pipe.name) or controller_state_from_drop_rate(
                 gains, pipe.drop_rate
             )
-            rate, pid_states[pipe.name] = run_pid_step(gains, pipe.limit / 100, load, state)
+            rate, pid_states[pipe.name] = run_pid_controller_step(
+                gains, pipe.limit / 100, load, state
+            )
             rate_limit_admin.set_drop_rate(self._rate_limit_table, pipe.name, rate)
         self._pid_controller_states = pid_states
 

@@ -158,7 +158,9 @@ class TableSweeper:
         """
         cutoff = self._binding_expiry_cutoffs(now_wall).tombstone_cutoff
         for _ in range(_SWEEP_RECORDS_PER_SECOND // _RECORDS_PER_TOMBSTONE_SCAN_BATCH):
-            self._tombstone_collector.scan_next_batch(cutoff, _RECORDS_PER_TOMBSTONE_SCAN_BATCH)
+            self._tombstone_collector.delete_excess_in_next_batch(
+                cutoff, _RECORDS_PER_TOMBSTONE_SCAN_BATCH
+            )
             self._process_context.heartbeat_and_yield_cpu()
             if not self._tombstone_collector.is_scanning:
                 break

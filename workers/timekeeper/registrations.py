@@ -31,7 +31,7 @@ from proxy.shm.gateway_table import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewaySetsByName, unique_gateway_entries
-from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 
 # fraction of the lifetime left when a registration is refreshed
 _LIFETIME_FRACTION_LEFT_AT_REFRESH: Final = 0.1
@@ -205,7 +205,7 @@ class OutboundRegisterScheduler:
 
     def _send_to_worker(self, registration: GatewayRegistration) -> bool:
         call_id = registration.call_id.encode()
-        return send_to_worker_of_call(
+        return send_to_worker_owning_call(
             self._process_context,
             call_id,
             InternalMessage.REGISTER_TRUNK,

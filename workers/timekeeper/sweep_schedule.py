@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.shm.earliest_expiry import NO_EXPIRY, earliest_expiry
+from proxy.shm.earliest_expiry import NO_EXPIRY, scan_for_earliest_record_expiry
 
 if TYPE_CHECKING:
     from proxy.shm.table import SharedHashTable
@@ -45,7 +45,7 @@ class ExpirySweepSchedule:
     def _scan_for_earliest_expiry(self) -> int:
         earliest, cursor = NO_EXPIRY, -1
         while cursor:
-            chunk_earliest, cursor = earliest_expiry(
+            chunk_earliest, cursor = scan_for_earliest_record_expiry(
                 self._table_to_sweep, max(cursor, 0), HASH_BUCKETS_PER_SCAN_CHUNK
             )
             earliest = min(earliest, chunk_earliest)

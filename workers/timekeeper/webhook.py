@@ -30,7 +30,7 @@ from proxy.shm.little_endian import get_u64
 from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
 from proxy.shm.policy_events import read_subscribed_event_names
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
-from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
 from workers.timekeeper.event_files import open_event_file
 
@@ -235,7 +235,7 @@ class WebhookOutboxWriter:
                 del self._event_ids_sent_to_policy[next(iter(self._event_ids_sent_to_policy))]
             # One worker gets all events of a call or a user, and so gets them in order.
             key = str(data.get("call_id") or data.get("aor") or "").encode()
-            send_to_worker_of_call(
+            send_to_worker_owning_call(
                 self._process_context, key, InternalMessage.POLICY_EVENT, orjson.dumps(event)
             )
 

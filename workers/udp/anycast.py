@@ -30,7 +30,7 @@ from proxy.dialog.layout import DIALOG_ID_NODE_OFFSET, INVITE_CSEQ_OFFSET, OWNER
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import move_user_part_to_parameters
 from proxy.errors import SipherdError
-from proxy.features.stored_requests.request_store import stored_request_key
+from proxy.features.stored_requests.request_store import make_stored_request_key
 from proxy.features.topology_hiding.b2bua_tags import decode_b2bua_tag
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.features.topology_hiding.requests import restore_topology_in_request
@@ -159,7 +159,7 @@ class AnycastRouter:
             return
         if len(self.owner_node_by_pending_invite) == MAX_REMEMBERED_INVITE_OWNERS:
             del self.owner_node_by_pending_invite[next(iter(self.owner_node_by_pending_invite))]
-        self.owner_node_by_pending_invite[stored_request_key(message)] = int.from_bytes(
+        self.owner_node_by_pending_invite[make_stored_request_key(message)] = int.from_bytes(
             node_and_message[:2], "little"
         )
 
@@ -241,7 +241,7 @@ class AnycastRouter:
                 return 0
         if dialog is None:
             node = (
-                self.owner_node_by_pending_invite.get(stored_request_key(message), 0)
+                self.owner_node_by_pending_invite.get(make_stored_request_key(message), 0)
                 if self.owner_node_by_pending_invite
                 else 0
             )

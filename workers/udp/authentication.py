@@ -181,7 +181,7 @@ class AuthDataLoader:
         the database has.
         """
         if self.available_digest_hashes is not None and Authentication in self.worker.features:
-            self.worker.features[Authentication].set_available_ha1_hashes(
+            self.worker.features[Authentication].offer_only_algorithms_with_stored_ha1(
                 self.available_digest_hashes
             )
 

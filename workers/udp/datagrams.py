@@ -18,7 +18,7 @@ from proxy.shm.flood_guard import FloodGuard
 from proxy.sip.address import Address, parse_address
 from proxy.sip.scanner import can_any_worker_handle_request, datagram_call_id_hash
 from proxy.transaction.layer import Transaction
-from workers.udp.dispatch import CallDispatcher
+from workers.udp.dispatch import CallToWorkerDispatcher
 from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
 
 OutgoingDatagram = tuple[bytes, Address, int, Transaction | None]
@@ -90,7 +90,7 @@ class DatagramSocket(BatchSocket):
 
     def receive(
         self,
-        dispatch: CallDispatcher,
+        dispatch: CallToWorkerDispatcher,
         now_ns: int,
         max_wait_ns: int,
         batch: list[IncomingDatagram],

@@ -19,7 +19,7 @@ from proxy.shm.flood_guard cimport FloodGuard
 from proxy.sip.address cimport Address
 from proxy.sip.scanner cimport datagram_call_id_hash, can_any_worker_handle_request
 from proxy.transaction.layer cimport Transaction
-from workers.udp.dispatch cimport CallDispatcher
+from workers.udp.dispatch cimport CallToWorkerDispatcher
 from workers.udp.loop_io cimport BatchSocket, Poller
 
 import os
@@ -267,7 +267,8 @@ cdef class DatagramSocket(BatchSocket):
         free(self.timestamp_buffer)
 
     cpdef int receive(
-        self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch, int limit
+        self, CallToWorkerDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch,
+        int limit
     ) except -1:
         """Receive up to `limit` datagrams and return the number read.
 

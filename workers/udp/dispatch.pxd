@@ -20,7 +20,7 @@ cdef class DrainingWorker:
 
 
 @cython.final
-cdef class CallDispatcher:
+cdef class CallToWorkerDispatcher:
     cdef readonly int worker_index
     cdef public CallIdToWorkerMap call_id_shard_table
     cdef readonly list inboxes

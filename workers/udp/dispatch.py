@@ -48,7 +48,7 @@ class DrainingWorker:
         self.old_listener_id_by_current_id = old_listener_id_by_current_id
 
 
-class CallDispatcher:
+class CallToWorkerDispatcher:
     """Passes each datagram to the inbox of the worker that owns its Call-ID, and wakes that
     worker.
     """

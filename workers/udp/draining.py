@@ -20,9 +20,9 @@ class DrainingCallRegistry:
         self.transaction_layer = transaction_layer
         self.published_call_id_hashes: set[int] = set()
         for call_id_hash in transaction_layer.call_id_hashes_of_transactions():
-            self.publish_call(call_id_hash)
+            self.announce_call_to_new_workers(call_id_hash)
 
-    def publish_call(self, call_id_hash: int) -> None:
+    def announce_call_to_new_workers(self, call_id_hash: int) -> None:
         """Tell the new workers that this draining worker still handles a call.
 
         The hash of the Call-ID is added to a set in shared memory, so that the new workers pass the
@@ -42,7 +42,9 @@ class DrainingCallRegistry:
         """
         for data, _, _, transaction in outbox:
             if transaction is not None:
-                self.publish_call(transaction.call_id_hash or datagram_call_id_hash(data))
+                self.announce_call_to_new_workers(
+                    transaction.call_id_hash or datagram_call_id_hash(data)
+                )
 
     def remove_finished_calls(self) -> None:
         """Remove the calls with no transactions left from a draining worker's shared call set.

@@ -6,7 +6,7 @@ from proxy.shm.flood_guard cimport FloodGuard
 from proxy.shm.inbox cimport InterProcessQueue
 from proxy.shm.process_table cimport Counters
 from proxy.transaction.layer cimport Transaction, TransactionLayer
-from workers.udp.dispatch cimport CallDispatcher
+from workers.udp.dispatch cimport CallToWorkerDispatcher
 from workers.udp.loop_io cimport BatchSocket, Poller
 from workers.udp.stream_sender cimport StreamSender
 from workers.udp.traffic cimport TrafficStats
@@ -34,7 +34,7 @@ cdef class WorkerEventLoop:
     cdef public Poller poller
     cdef int ready_epoll_event_count
     cdef readonly dict socket_by_listener
-    cdef readonly CallDispatcher call_dispatcher
+    cdef readonly CallToWorkerDispatcher call_dispatcher
     cdef readonly InterProcessQueue ipc_inbox
     cdef readonly int wake_fd
     cdef readonly ChangeLogNotifier waker_for_table_change_readers

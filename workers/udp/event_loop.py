@@ -39,7 +39,7 @@ from workers.udp.traffic import TrafficStats
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
-    from workers.udp.dispatch import CallDispatcher
+    from workers.udp.dispatch import CallToWorkerDispatcher
     from workers.udp.draining import DrainingCallRegistry
     from workers.udp.resolver import DnsResolver
 
@@ -73,7 +73,7 @@ class WorkerEventLoop:
         self,
         proxy_core: ProxyCore,
         sockets: list[DatagramSocket],
-        call_dispatcher: CallDispatcher,
+        call_dispatcher: CallToWorkerDispatcher,
         ipc_inbox: InterProcessQueue,
         wake_fd: int,
         waker_for_table_change_readers: ChangeLogNotifier,
@@ -439,7 +439,7 @@ class WorkerEventLoop:
             )
             if transaction is not None:
                 try:
-                    self.transaction_layer.run_transition(
+                    self.transaction_layer.apply_event_to_state_machine(
                         transaction, TRANSPORT_ERROR_STIMULUS, None, self.worker.now
                     )
                 except Exception as error:  # noqa: BLE001 - as in run_timers

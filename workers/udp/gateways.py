@@ -12,9 +12,9 @@ from proxy.features.media.bypass import configure_media_bypass
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
     GatewayDefinitionSource,
-    add_advertised_hosts_as_local,
     build_gateways,
     sync_gateway_disabled_flags,
+    treat_advertised_hosts_as_local,
 )
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS, build_media_relay_sets
@@ -95,7 +95,7 @@ class GatewayConfigUpdater:
             self._gateway_ip_addresses.refresh_addresses()
         if is_new or config is not self._config:  # a reload resets the worker's local host names
             self._config = config
-            add_advertised_hosts_as_local(self._worker, self._gateway_definitions.gateway_sets)
+            treat_advertised_hosts_as_local(self._worker, self._gateway_definitions.gateway_sets)
             if self._media_relay_updater is not None:
                 self._media_relay_updater.configure_media_relays(
                     build_media_relay_sets(

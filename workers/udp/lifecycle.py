@@ -217,7 +217,7 @@ class WorkerLifecycle:
     def _report_drain_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""
         unfinished = self.count_unfinished_requests()
-        has_more = bool(unfinished) or self.expects_more_messages()
+        has_more = bool(unfinished) or self.expects_acks_or_retransmissions()
         phase = WorkerPhase.DRAINING if has_more else WorkerPhase.EMPTY
         self.worker_table.report_phase(self.worker_index, phase, unfinished)
 
@@ -241,7 +241,7 @@ class WorkerLifecycle:
             + (worker.transaction_layer.count_pending_transactions() if counts_transactions else 0)
         )
 
-    def expects_more_messages(self) -> bool:
+    def expects_acks_or_retransmissions(self) -> bool:
         """Return True if this worker should not exit yet, because retransmissions or ACKs for its
         transactions may still arrive. No other worker could handle them.
         """
@@ -269,13 +269,13 @@ class WorkerLifecycle:
         worker. In all other cases `policy` is returned unchanged.
         """
         if self.current_supervisor_command is WorkerCommand.REJECT_NEW_REQUESTS:
-            return reject_new_requests(policy, None, self.worker.counters)
+            return wrap_policy_to_reject_new_requests(policy, None, self.worker.counters)
         if (
             self.current_supervisor_command in _COMMANDS_THAT_START_DRAINING
             and self.event_loop.sockets_being_read
         ):
             closing = frozenset(item.listener for item in self.event_loop.sockets_being_read)
-            return reject_new_requests(policy, closing, self.worker.counters)
+            return wrap_policy_to_reject_new_requests(policy, closing, self.worker.counters)
         return policy
 
 
@@ -291,7 +291,7 @@ def _oldest_datagram_age_s(fd: int) -> float:
     return 0.0
 
 
-def reject_new_requests(
+def wrap_policy_to_reject_new_requests(
     policy: Policy, listeners: frozenset[int] | None, counters: Counters
 ) -> Policy:
     """Return a policy that rejects out-of-dialog requests with 503 and passes the rest to `policy`.

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport int64_t
 from proxy.shm.flood_guard cimport FloodGuard
-from workers.udp.dispatch cimport CallDispatcher
+from workers.udp.dispatch cimport CallToWorkerDispatcher
 
 cdef class Poller:
     cdef public object epoll
@@ -17,6 +17,7 @@ cdef class BatchSocket:
     cdef public int64_t last_batch_queue_delay_ns
     cdef public FloodGuard flood_guard
     cpdef int receive(
-        self, CallDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch, int limit
+        self, CallToWorkerDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch,
+        int limit
     ) except -1
     cpdef send(self, list outbox, list failed_entries)

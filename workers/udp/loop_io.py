@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from proxy.shm.flood_guard import FloodGuard
     from proxy.transaction.layer import QueuedOutgoingDatagram
-    from workers.udp.dispatch import CallDispatcher
+    from workers.udp.dispatch import CallToWorkerDispatcher
 
 IncomingDatagram = tuple[int, bytes, int, bytes]  # listener, sockaddr, receive time in ns, data
 MAX_EPOLL_EVENTS = 16  # per call; the size of the arrays in loop_io.pxd
@@ -61,7 +61,7 @@ class BatchSocket:
 
     def receive(
         self,
-        dispatch: CallDispatcher,
+        dispatch: CallToWorkerDispatcher,
         now_ns: int,
         max_wait_ns: int,
         batch: list[IncomingDatagram],

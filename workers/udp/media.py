@@ -12,7 +12,7 @@ from proxy.cluster.gateway_states import GatewayStateStore
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media.hooks import install_media
+from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relays import MediaRelayClient
 from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from workers.runtime.child import ChildProcessContext
@@ -105,7 +105,7 @@ class MediaRelayListUpdater:
         name = f"{process_context.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
         self._relay_client = MediaRelayClient(worker, self._relay_status_table, sockets.send, name)
         self._media_anchoring_feature = MediaAnchor(worker, self._relay_client)
-        install_media(worker, self._media_anchoring_feature)
+        install_media_anchoring(worker, self._media_anchoring_feature)
 
     def configure_media_relays(self, relay_sets: MediaRelaySets, hold_music_path: str) -> None:
         """Set the media relay sets to use for new calls, and the path of the music on hold file."""

@@ -77,7 +77,7 @@ class NatPinger:
         position, call_id = workers.index(self.process_context.index), self._generate_ping_call_id()
         if not call_id:
             return  # other workers already own its calls
-        due = self.ping_scheduler.due_pings(
+        due = self.ping_scheduler.collect_due_pings(
             self.worker.wall_ms, interval, position, len(workers), call_id
         )
         for datagram, address, listener in due:

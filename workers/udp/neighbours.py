@@ -92,24 +92,27 @@ class SocketWorkStealer:
 
 
 def should_read_next_workers_sockets(
-    is_watching: bool, iterations: int, datagrams: int, stateless_requests: int
+    is_already_reading: bool,
+    loop_iterations: int,
+    datagram_count: int,
+    register_and_options_count: int,
 ) -> bool:
     """Return True if this worker should also read the sockets of the worker that follows it.
 
     Traffic must be low, and at least half of it must be REGISTER or OPTIONS requests, which any
-    worker can handle. If the worker is already reading those sockets (`is_watching`), a separate
-    traffic threshold applies.
+    worker can handle. If the worker is already reading those sockets (`is_already_reading`), a
+    separate traffic threshold applies.
 
-    `datagrams` is the number of datagrams received in `iterations` loop iterations.
-    `stateless_requests` is the number of REGISTER and OPTIONS requests among them.
+    `datagram_count` is the number of datagrams received in `loop_iterations` loop iterations.
+    `register_and_options_count` is the number of REGISTER and OPTIONS requests among them.
     """
     return (
-        datagrams
+        datagram_count
         <= (
             MAX_DATAGRAM_BATCH_TO_KEEP_HELPING
-            if is_watching
+            if is_already_reading
             else MAX_DATAGRAM_BATCH_TO_START_HELPING
         )
-        * iterations
-        and datagrams <= 2 * stateless_requests
+        * loop_iterations
+        and datagram_count <= 2 * register_and_options_count
     )

@@ -55,7 +55,7 @@ from workers.tables.location import create_process_local_location_table
 from workers.udp.authentication import setup_database_access
 from workers.udp.counter_publisher import WorkerCounterPublisher
 from workers.udp.datagrams import DatagramSocket, SystemPoller
-from workers.udp.dispatch import CallDispatcher, DrainingWorker
+from workers.udp.dispatch import CallToWorkerDispatcher, DrainingWorker
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.gateways import GatewayConfigUpdater
 from workers.udp.lifecycle import WorkerLifecycle
@@ -66,7 +66,7 @@ from workers.udp.neighbours import SocketWorkStealer
 from workers.udp.overload import OverloadLogger, random_salt_for_load_shedding
 from workers.udp.request_recovery import RequestRecoveryAfterCrash
 from workers.udp.resolver import DnsResolver, SocketStateCallback
-from workers.udp.revision import WorkerConfigRevision
+from workers.udp.revision import PreparedWorkerConfig
 from workers.udp.scheduling import CpuSchedulerTuner
 from workers.udp.socket_filter import LoadSheddingSocketFilter
 from workers.udp.stream_sender import StreamSender, on_request_send_failed
@@ -94,7 +94,7 @@ class UdpWorker:
         self, process_context: ChildProcessContext, poller_class: type[Poller] = Poller
     ) -> None:
         self.process_context = process_context
-        revision = WorkerConfigRevision(process_context, load_initial_policy(process_context))
+        revision = PreparedWorkerConfig(process_context, load_initial_policy(process_context))
         counters = process_context.tables.process_table.counters(process_context.process_table_row)
         self.memory_trimmer = MemoryTrimmer()
         sockets = wrap_datagram_sockets(process_context.sockets)
@@ -149,7 +149,7 @@ class UdpWorker:
         self._setup_features(revision)
         process_context.reload_prepare_callback = self.prepare_reload
 
-    def _setup_features(self, revision: WorkerConfigRevision) -> None:
+    def _setup_features(self, revision: PreparedWorkerConfig) -> None:
         """Set up overload control, dialogs, media relays, storage, gateways and the worker's other
         components, with their periodic tasks.
         """
@@ -292,7 +292,7 @@ class UdpWorker:
 
         Requests in progress continue with the settings and the policy they started with.
         """
-        revision = WorkerConfigRevision(
+        revision = PreparedWorkerConfig(
             process_context,
             run_script(process_context.policy_bytecode, process_context.config.routing.script),
         )
@@ -307,7 +307,7 @@ class UdpWorker:
 
         return commit
 
-    def _apply_config_revision(self, revision: WorkerConfigRevision) -> None:
+    def _apply_config_revision(self, revision: PreparedWorkerConfig) -> None:
         """Switch the worker to the settings and policy of a configuration revision."""
         self.policy_script = revision.policy_script
         self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
@@ -323,7 +323,7 @@ class UdpWorker:
             USES_SUBSCRIBER_DB_KEY,
             reads_subscribers,
         )
-        revision.apply(self.worker_context, self.loop)
+        revision.apply_to_worker(self.worker_context, self.loop)
         self._install_policy()
 
     def _install_policy(self) -> None:
@@ -334,7 +334,7 @@ class UdpWorker:
             self.policy_script.on_request
         )
         self.loop.proxy_core.policy_rewrites_caller_id = self.policy_script.may_rewrite_from_header
-        self.loop.proxy_core.set_ack_routing_by_policy(self.policy_script.handles_acks)
+        self.loop.proxy_core.set_pass_unmatched_acks_to_policy(self.policy_script.handles_acks)
 
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""
@@ -553,10 +553,10 @@ def wrap_datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
 
 def _create_datagram_dispatcher(
     process_context: ChildProcessContext, counters: Counters
-) -> CallDispatcher:
+) -> CallToWorkerDispatcher:
     """Create the dispatcher that passes datagrams to the workers that own their calls."""
     shards, inboxes = process_context.tables.worker_by_call_id_shard, process_context.tables.inboxes
-    return CallDispatcher(
+    return CallToWorkerDispatcher(
         process_context.index, shards, inboxes, process_context.inbox_eventfds, counters
     )
 
@@ -649,7 +649,7 @@ def setup_delayed_register_responses(
     )
     worker.features[DelayedRegisterResponses] = delayed_responses
     worker.internal_message_handlers[int(InternalMessage.DATABASE_WRITES_COMMITTED)] = (
-        delayed_responses.send_responses_once_stored
+        delayed_responses.send_responses_for_stored_bindings
     )
     return delayed_responses
 

@@ -18,7 +18,7 @@ from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
 from proxy.features.stored_requests.request_store import (
     RequestStore,
     StoredRequest,
-    stored_request_key,
+    make_stored_request_key,
 )
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.sip.address import address_from_sockaddr, parse_address
@@ -135,7 +135,7 @@ class RequestRecoveryAfterCrash:
             self.request_store.send_stored_failure_response(row)
             return
         request, source = parse(row.raw_message), address_from_sockaddr(row.source_sockaddr)
-        expires_at = self.request_store.stored_request_expiry(stored_request_key(request))
+        expires_at = self.request_store.stored_request_expiry(make_stored_request_key(request))
         resume_stored_request(self.proxy_core, request, source, row.listener, expires_at)
 
     def _is_call_owned_by_this_worker(self, call_id_hash: int) -> bool:
@@ -152,7 +152,7 @@ class RequestRecoveryAfterCrash:
         if self.cluster_state is None:
             is_responsible = is_own_node
         else:
-            is_responsible = self.cluster_state.is_this_node_responsible(
+            is_responsible = self.cluster_state.is_this_node_responsible_for_record(
                 self.sharing_tag, row.owner_node
             )
         is_other_worker = is_own_node and row.owner_pid != self.request_store.worker_pid

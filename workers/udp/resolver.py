@@ -32,10 +32,10 @@ from proxy.core.next_hop.locate import (
     NextHopLookupGenerator,
     NextHopResult,
     address_if_ip_literal,
+    build_next_hop_addresses_without_dns,
     hop_address_if_ip_literal,
     is_dns_name,
     locate_sip_server,
-    static_addresses,
 )
 from proxy.errors import ConfigError
 from proxy.limits.measures import SLOW_OPERATION_THRESHOLD_US
@@ -178,7 +178,7 @@ class DnsResolver:
             self._hosts = read_hosts_file(self._hosts_file.path)
         hosts_entry = self._hosts.get(hop.host)
         if hosts_entry:
-            callback(NextHopResult(static_addresses(hop, hosts_entry)))
+            callback(NextHopResult(build_next_hop_addresses_without_dns(hop, hosts_entry)))
             return
         self._resolve_first_existing_host(
             [NextHop(name, port, transport) for name in self._candidate_names(host)], callback

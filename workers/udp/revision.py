@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.api.worker import configure_for_policy
+from proxy.api.worker import configure_worker_for_policy
 from proxy.core.local_names import ServerIdentity
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
@@ -41,11 +41,11 @@ if TYPE_CHECKING:
     from workers.udp.event_loop import WorkerEventLoop
 
 
-class WorkerConfigRevision:
+class PreparedWorkerConfig:
     """The policy and the configuration-dependent objects that a worker uses after a reload.
 
-    They are all built first, so that an error leaves the running configuration untouched; `apply`
-    then installs them.
+    They are all built first, so that an error leaves the running configuration untouched;
+    `apply_to_worker` then installs them.
     """
 
     def __init__(self, process_context: ChildProcessContext, policy_script: RoutingScript) -> None:
@@ -60,7 +60,7 @@ class WorkerConfigRevision:
         self.ban_manager = create_ban_manager(process_context)
         self.flood_guard = create_flood_guard(process_context, self.ban_manager)
 
-    def apply(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
+    def apply_to_worker(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
         """Switch a worker and its event loop to the settings and policy handlers of this version of
         the configuration.
         """
@@ -68,7 +68,7 @@ class WorkerConfigRevision:
         worker.server_identity, worker.registrar.rules = self.server_identity, self.registrar_rules
         worker.features[Ratelimit] = self.rate_limiter
         apply_stir_settings(config.stir, worker, process_context.secret)
-        configure_for_policy(
+        configure_worker_for_policy(
             worker,
             self.policy_script.on_reply,
             self.policy_script.on_branch,

@@ -167,7 +167,7 @@ class LoadSheddingSocketFilter:
             dropped = max(
                 self._last_drop_count - previous, 0
             )  # the worker may now read fewer sockets
-            self._load_shedder.count_kernel_drops(dropped)
+            self._load_shedder.add_kernel_drops_to_shed_count(dropped)
             self._counters.add(SHED_BY_KERNEL_FILTER, dropped)
 
     def _kernel_drop_total(self) -> int:

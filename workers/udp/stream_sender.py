@@ -138,4 +138,6 @@ def on_request_send_failed(worker: WorkerContext, data: bytes) -> None:
     message = parse(data)
     client = worker.transaction_layer.find_client_transaction(message.branch, message.method)
     if client is not None:
-        worker.transaction_layer.run_transition(client, TRANSPORT_ERROR, None, worker.now)
+        worker.transaction_layer.apply_event_to_state_machine(
+            client, TRANSPORT_ERROR, None, worker.now
+        )

@@ -7,7 +7,7 @@ STAFF_NUMBERS = {"+4930123456"}
 
 
 @sipherd.on_request("OPTIONS")
-async def ping(request: sipherd.Request) -> None:
+async def on_options(request: sipherd.Request) -> None:
     """Respond only to the OPTIONS pings of the carrier and the agent."""
     request.reply(200 if request.gateway else 403)
 
@@ -30,7 +30,7 @@ async def on_invite(request: sipherd.Request) -> None:
 
 
 @sipherd.on_in_dialog("REFER")
-async def refer(request: sipherd.Request) -> None:
+async def on_refer(request: sipherd.Request) -> None:
     """Accept a REFER only from the voice agent; `on_invite` then routes the transfer."""
     if request.gateway and request.gateway.name == "agent":
         await request.transfer()

@@ -36,9 +36,12 @@ def trunk_policy() -> str:
     return (SETUPS_DIR / "trunk.py").read_text()
 
 
-def build_gateway_lookup_policy(source: str, web_service: str, gateway: str) -> str:
-    """Return the policy that finds each call's gateway in `source`: "sql", "http" or "table"."""
-    values = f"LOOKUP_BACKEND, HTTP_HOST_PORT, GATEWAY = {source!r}, {web_service!r}, {gateway!r}"
+def build_gateway_lookup_policy(lookup_backend: str, http_host_port: str, gateway: str) -> str:
+    """Return the policy that finds each call's gateway in `lookup_backend`: "sql", "http" or
+    "table".
+    """
+    values = "LOOKUP_BACKEND, HTTP_HOST_PORT, GATEWAY = "
+    values += f"{lookup_backend!r}, {http_host_port!r}, {gateway!r}"
     return replace_once((SETUPS_DIR / "lookup.py").read_text(), r"^LOOKUP_BACKEND, .*", values)
 
 
@@ -61,18 +64,21 @@ def trunk_settings(carrier: str, dialogs: int) -> str:
     )
 
 
-def provider_settings(carrier: str, dialogs: int, auth: str = "") -> str:
+def build_provider_benchmark_toml(
+    carrier_address: str, max_dialogs: int, extra_auth_toml: str = ""
+) -> str:
     """Return the TOML configuration for the provider benchmark: the tutorial's settings, with CDRs
-    enabled. The lines in `auth` are appended to the `[auth]` section.
+    enabled. The lines in `extra_auth_toml` are appended to the `[auth]` section.
 
-    Both carriers are at the `host:port` in `carrier`. `dialogs` is the dialog table's capacity.
+    Both carriers are at the `host:port` in `carrier_address`. `max_dialogs` is the dialog table's
+    capacity.
     """
-    south = f'south = {{ uri = "sip:{carrier};trunk=2" }}\n'
-    return _dialog_settings("caller", dialogs) + (
-        f'[auth]\nenabled = true\nalgorithms = ["MD5"]\n{auth}'
+    south = f'south = {{ uri = "sip:{carrier_address};trunk=2" }}\n'
+    return _dialog_settings("caller", max_dialogs) + (
+        f'[auth]\nenabled = true\nalgorithms = ["MD5"]\n{extra_auth_toml}'
         '[gateways.carriers]\norder = "listed"\nprobe = 0\n[gateways.carriers.members]\n'
-        f'north = {{ uri = "sip:{carrier}", username = "4930555", password = "{PASSWORD}", '
-        f"calls = {dialogs} }}\n{south}"
+        f'north = {{ uri = "sip:{carrier_address}", username = "4930555", password = "{PASSWORD}", '
+        f"calls = {max_dialogs} }}\n{south}"
         f"[gateways.mobile]\nprobe = 0\n[gateways.mobile.members]\n{south}"
         "[gateways.voicemail]\nprobe = 0\n[gateways.voicemail.members]\n"
         'box = { uri = "sip:127.0.9.250" }\n'

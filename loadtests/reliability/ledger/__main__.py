@@ -37,7 +37,11 @@ from loadtests.reliability.ledger.agent import UserAgent, describe_message
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
 from loadtests.reliability.ledger.scheduler import Scheduler
 from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, SimulatedTraffic
-from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_and_report
+from loadtests.results.command import (
+    LoadTestJsonReport,
+    build_option_parser,
+    run_load_test_and_print_report,
+)
 
 _DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
 _INJECTOR_BY_FAULT_NAME: Final = {
@@ -172,7 +176,7 @@ def _inject_faults(pair: ActiveStandbyPair, names: list[str], seconds: float) ->
             flush=True,
         )
         _INJECTOR_BY_FAULT_NAME[name](pair, seconds)
-        pair.wait_until_stable()
+        pair.wait_until_healthy_with_one_active_node()
 
 
 def place_calls(
@@ -256,7 +260,7 @@ def main() -> int:
         seed=1,
     )
     parser.add_argument("--keepalived", action="store_true", help="let keepalived move the address")
-    return run_and_report(run_load_test, parser.parse_args())
+    return run_load_test_and_print_report(run_load_test, parser.parse_args())
 
 
 if __name__ == "__main__":

@@ -334,7 +334,7 @@ class UserAgent:
 
     # -- Requests that this agent receives ---------------------------------------------------------
 
-    def ring(self, leg: Leg) -> None:
+    def send_180_ringing(self, leg: Leg) -> None:
         """Send 180 for an incoming call that has no final response yet."""
         if leg.invite is not None and not leg.invite_final_status:
             self._respond(leg.invite, 180)

@@ -92,10 +92,10 @@ class HighAvailabilityNode(Sipherd):
         command = self.network.command_in_namespace(self.node_number, ["ip", "-o", "address"])
         return f" {VIRTUAL_IP}/".encode() in subprocess.check_output(command)
 
-    def set_virtual_ip(self, is_present: bool) -> None:
+    def add_or_remove_virtual_ip(self, should_have_ip: bool) -> None:
         """Add or remove the virtual IP."""
-        if is_present != self.has_virtual_ip:
-            action = "add" if is_present else "del"
+        if should_have_ip != self.has_virtual_ip:
+            action = "add" if should_have_ip else "del"
             self.network.run_ip_command(
                 self.node_number, "addr", action, f"{VIRTUAL_IP}/24", "dev", "eth0"
             )
@@ -198,7 +198,7 @@ class ActiveStandbyPair:
             self._boot(node)
         if not self._uses_keepalived:
             self._move_virtual_ip_to(self.active_node)
-        self.wait_until_stable()
+        self.wait_until_healthy_with_one_active_node()
 
     def close(self) -> None:
         """Kill every process of both nodes."""
@@ -206,7 +206,7 @@ class ActiveStandbyPair:
             node.stop_keepalived(is_clean=False)
             node.kill_all_processes()
 
-    def wait_until_stable(self) -> None:
+    def wait_until_healthy_with_one_active_node(self) -> None:
         """Wait until both nodes are healthy and exactly one has the virtual IP."""
         for _ in range(2):  # the second pass notices users that are still being copied
             time.sleep(1.0)
@@ -230,7 +230,7 @@ class ActiveStandbyPair:
 
     def _move_virtual_ip_to(self, node: HighAvailabilityNode) -> None:
         for member in sorted(self.nodes, key=lambda member: member is node):
-            member.set_virtual_ip(member is node)
+            member.add_or_remove_virtual_ip(member is node)
         node.announce_virtual_ip()
 
     def _simulate_keepalived_failover(
@@ -247,7 +247,7 @@ class ActiveStandbyPair:
         self._simulate_keepalived_failover(successor, 0.8)
         node.stop_keepalived(is_clean=False)
         node.kill_all_processes()
-        node.set_virtual_ip(False)
+        node.add_or_remove_virtual_ip(False)
 
     # -- Faults; each lasts about `seconds` --------------------------------------------------------
 
@@ -299,7 +299,7 @@ class ActiveStandbyPair:
         self.standby_node.configure_linux_bridge_port("nomaster")
         time.sleep(0.8)
         if not self._uses_keepalived:
-            self.standby_node.set_virtual_ip(True)
+            self.standby_node.add_or_remove_virtual_ip(True)
         time.sleep(seconds)
         self.standby_node.configure_linux_bridge_port("master", "br0")
         self._simulate_keepalived_failover(self.active_node, 0.3)
@@ -314,13 +314,13 @@ class ActiveStandbyPair:
             node.configure_linux_bridge_port("type", "bridge_slave", "isolated", "on")
         for node in (self.standby_node, self.active_node, self.standby_node):
             if not self._uses_keepalived:
-                node.set_virtual_ip(True)
+                node.add_or_remove_virtual_ip(True)
                 node.announce_virtual_ip()
             time.sleep(seconds / 3)
         for node in self.nodes:
             node.configure_linux_bridge_port("type", "bridge_slave", "isolated", "off")
         self._simulate_keepalived_failover(self.active_node, 0.3)
-        self.wait_until_stable()
+        self.wait_until_healthy_with_one_active_node()
         self.split_brain_periods.append((started_at, time.monotonic()))
 
     def inject_unwritable_cdr_file(self, seconds: float) -> None:

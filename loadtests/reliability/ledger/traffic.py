@@ -137,14 +137,14 @@ class SimulatedTraffic:
         return None
 
     def start_call(
-        self, kinds: list[str] | None = None, topology_hiding_fraction: float = 0.25
+        self, scenario_names: list[str] | None = None, topology_hiding_fraction: float = 0.25
     ) -> Call:
         """Start a new test call: register its phones and then dial.
 
-        Its scenario is chosen at random from `kinds`, by default from all of `CALL_SCENARIOS`. It
-        uses topology hiding with the probability `topology_hiding_fraction`.
+        Its scenario is chosen at random from `scenario_names`, by default from all of
+        `CALL_SCENARIOS`. It uses topology hiding with the probability `topology_hiding_fraction`.
         """
-        names = kinds or [*CALL_SCENARIOS]
+        names = scenario_names or [*CALL_SCENARIOS]
         kind = self._random.choices(names, [CALL_SCENARIOS[item].weight for item in names])[0]
         call = self._plan_call(kind, self._random.random() < topology_hiding_fraction)
         if kind == "transferred":
@@ -307,6 +307,8 @@ class SimulatedTraffic:
         elif agent.role == "north" and call.scenario_name == "overflow":
             call_later(call.ring_s / 4, agent.send_final_response, leg, 503)
         else:
-            call_later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.ring, leg)
+            call_later(
+                0.05 if agent.role == "phone" else call.ring_s / 5, agent.send_180_ringing, leg
+            )
             if status := CALL_SCENARIOS[call.scenario_name].callee_response_status:
                 call_later(call.ring_s, agent.send_final_response, leg, status)

@@ -27,5 +27,5 @@ cpdef Headers create_headers_view(
     ForwardingState forwarding_state, Reply reply, Message received_message
 )
 @cython.locals(lines=bytes)
-cpdef bytes header_lines(object headers)
+cpdef bytes format_header_lines(object headers)
 cdef int _cached_header_id(object name) except -1

@@ -243,7 +243,7 @@ def create_headers_view(
     return view
 
 
-def header_lines(headers: NewHeaders | None) -> bytes:
+def format_header_lines(headers: NewHeaders | None) -> bytes:
     """Format headers for a message that the policy creates; raise ValueError for invalid ones."""
     lines = b""
     if headers is None:

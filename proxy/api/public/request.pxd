@@ -1,5 +1,5 @@
 cimport cython
-from proxy.api.public.headers cimport header_lines
+from proxy.api.public.headers cimport format_header_lines
 from proxy.api.public.reply cimport RelayResult, unwrap_relay_result, to_public_relay_result
 from proxy.api.public.request_editor cimport RequestEditor
 from proxy.api.public.server cimport MappedAwaitable

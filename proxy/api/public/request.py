@@ -10,7 +10,7 @@ import cython
 
 from proxy.api.branch_hook import BranchHook
 from proxy.api.public.gateway_choice import has_gateway_with_capacity, select_gateways
-from proxy.api.public.headers import NewHeaders, header_lines
+from proxy.api.public.headers import NewHeaders, format_header_lines
 from proxy.api.public.records import Dialog
 from proxy.api.public.reply import RelayResult, to_public_relay_result, unwrap_relay_result
 from proxy.api.public.request_editor import RequestEditor
@@ -293,7 +293,7 @@ class Request(RequestEditor):
         Example:
             request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
         """
-        self._request.reply(status, reason, header_lines(headers), body)
+        self._request.reply(status, reason, format_header_lines(headers), body)
 
     def save(self, *, respond: bool = True) -> bool:
         """Store the bindings of a REGISTER and send the response (RFC 3261 §10.3).

@@ -287,7 +287,7 @@ class RequestFields(Server):
         new_value = (
             b""
             if forwarding.pending_header_changes is None
-            else forwarding.pending_header_changes.changed_value(header)
+            else forwarding.pending_header_changes.new_header_value(header)
         )
         return parse_name_addr(
             new_value or forwarding.message.value(forwarding.message.first_header_index(header))

@@ -7,8 +7,8 @@ from functools import lru_cache
 
 from proxy.api.public.values import decode_text, encode_text
 from proxy.sip.message import Message
-from proxy.sip.sdp import MediaStream, extract_sdp, parse_sdp, with_sdp
-from proxy.sip.sdp_editing import NON_CODEC_PAYLOAD_FORMATS, disable_streams, filter_codecs
+from proxy.sip.sdp import MediaStream, copy_message_with_sdp, extract_sdp, parse_sdp
+from proxy.sip.sdp_editing import NON_CODEC_PAYLOAD_FORMATS, disable_media_streams, filter_codecs
 
 _parse_sdp_cached = lru_cache(1)(parse_sdp)  # a policy often reads several properties of one SDP
 
@@ -50,7 +50,7 @@ class Sdp:
             raise TypeError("this response is read-only: change responses in an on_reply handler")
         if not old_sdp:
             raise ValueError("the message has no SDP to edit: add one with replace_body()")
-        self._body_setter(with_sdp(self._message_getter(), data).body)
+        self._body_setter(copy_message_with_sdp(self._message_getter(), data).body)
 
     @property
     def streams(self) -> list[MediaStream]:
@@ -118,7 +118,7 @@ class Sdp:
         Example:
             request.sdp.disable_media("video")
         """
-        self.text = disable_streams(self.text, media)
+        self.text = disable_media_streams(self.text, media)
 
     def __bool__(self) -> bool:
         return bool(self._sdp_bytes())

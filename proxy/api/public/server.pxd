@@ -1,5 +1,5 @@
 cimport cython
-from proxy.api.public.headers cimport header_lines
+from proxy.api.public.headers cimport format_header_lines
 from proxy.api.public.reply cimport to_public_relay_result
 from proxy.api.public.values cimport (
     parse_uri_from_policy, decode_text, encode_text, to_public_target,

@@ -11,7 +11,7 @@ from typing import Any, Literal
 import cython
 
 from proxy.api.public.gateway_choice import find_gateway, mark_gateway_down
-from proxy.api.public.headers import NewHeaders, header_lines
+from proxy.api.public.headers import NewHeaders, format_header_lines
 from proxy.api.public.records import SqlResult, Table, Translation
 from proxy.api.public.reply import RelayResult, to_public_relay_result
 from proxy.api.public.values import (
@@ -330,7 +330,7 @@ class Server:
         awaitable = self._internal_server.send_request(
             method,
             parse_uri_from_policy(uri).raw,
-            headers=header_lines(headers),
+            headers=format_header_lines(headers),
             body=body,
             caller=None if from_uri is None else parse_uri_from_policy(from_uri).raw,
             to_uri=b"" if to_uri is None else parse_uri_from_policy(to_uri).raw,

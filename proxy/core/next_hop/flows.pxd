@@ -13,10 +13,12 @@ cpdef list filter_reachable_targets(WorkerContext worker, list targets)
 @cython.locals(flows=FlowTables, address=Address)
 cpdef bint is_reachable(WorkerContext worker, Target target) except -1
 @cython.locals(user=bytes, phones=list, phone=Target)
-cpdef switch_to_current_flow(WorkerContext worker, bytes aor, Target target)
+cpdef switch_target_to_reconnected_flow(WorkerContext worker, bytes aor, Target target)
 @cython.locals(target=Target)
 cpdef bytes party_address_after_reconnect(WorkerContext worker, bytes aor, bytes contact,
     bytes nat_address)
 @cython.locals(flows=FlowTables, current=Address)
-cpdef Address phone_address_after_reconnect(WorkerContext worker, Message request, Address address)
+cpdef Address phone_address_after_reconnect(
+    WorkerContext worker, Message request, Address previous_address
+)
 cpdef bytes format_connection_id(Address source)

@@ -36,7 +36,7 @@ def is_reachable(worker: WorkerContext, target: Target) -> bool:
     return address is None or not address.flow or flows.is_open(address.flow)
 
 
-def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) -> None:
+def switch_target_to_reconnected_flow(worker: WorkerContext, aor: bytes, target: Target) -> None:
     """Point a target whose connection has closed to the phone's new connection, if there is one.
 
     The new connection is looked up among the contacts registered for `aor`. Only the user part of
@@ -67,23 +67,23 @@ def party_address_after_reconnect(
     target = target_for(contact)
     target.received = nat_address
     if not is_reachable(worker, target):
-        switch_to_current_flow(worker, aor, target)
+        switch_target_to_reconnected_flow(worker, aor, target)
     return target.received
 
 
 def phone_address_after_reconnect(
-    worker: WorkerContext, request: Message, address: Address
+    worker: WorkerContext, request: Message, previous_address: Address
 ) -> Address | None:
     """Return the address at which a phone can be reached now, given that `request` was earlier sent
-    to it at `address`.
+    to it at `previous_address`.
 
     The phone may have reconnected since. The result is None if it is no longer connected.
     """
     flows: FlowTables | None = worker.open_connection_tables
-    if flows is None or not address.flow or flows.is_open(address.flow):
-        return address
+    if flows is None or not previous_address.flow or flows.is_open(previous_address.flow):
+        return previous_address
     nat_address = party_address_after_reconnect(
-        worker, request.to_addr.uri, request.request_uri, address.hostport_with_uri_params
+        worker, request.to_addr.uri, request.request_uri, previous_address.hostport_with_uri_params
     )
     if b";flow=" not in nat_address:
         uri = parse_uri(b"sip:" + nat_address)

@@ -13,7 +13,7 @@ cdef class NextHop:
 
 
 @cython.locals(transport=bytes)
-cpdef Uri with_default_transport(Uri uri, bytes transport)
+cpdef Uri copy_uri_with_default_transport(Uri uri, bytes transport)
 cpdef NextHop next_hop(Uri uri, tuple supported_transports)
 cpdef Address hop_address_if_ip_literal(NextHop hop)
 cpdef Address address_if_ip_literal(bytes host, int port)

@@ -75,7 +75,7 @@ class NextHopLookupError(NextHopUnreachable):
     """Raised to end a next-hop lookup that cannot succeed; the message gives the reason."""
 
 
-def with_default_transport(uri: Uri, transport: bytes) -> Uri:
+def copy_uri_with_default_transport(uri: Uri, transport: bytes) -> Uri:
     """Return `uri` with a transport parameter added, unless it has one or `transport` is empty."""
     if not transport or uri.transport:
         return uri
@@ -114,15 +114,18 @@ def hop_address_if_ip_literal(hop: NextHop) -> Address | None:
     )
 
 
-def static_addresses(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...]:
+def build_next_hop_addresses_without_dns(
+    next_hop: NextHop, configured_ips: Sequence[bytes]
+) -> tuple[Address, ...]:
     """Return the addresses of a next hop whose IP addresses are configured, so that no DNS lookup
-    is needed. Each IP address in `hosts` is combined with the port and transport of `hop`.
+    is needed. Each IP address in `configured_ips` is combined with the port and transport of
+    `next_hop`.
     """
-    transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
-    port = hop.port or TRANSPORT_SPECS[transport].default_port
+    transport = TRANSPORT_NAMES.index(next_hop.transport) if next_hop.transport else UDP
+    port = next_hop.port or TRANSPORT_SPECS[transport].default_port
     addresses = [
-        _address_with_transport(address_if_ip_literal(host, port), transport, hop.host)
-        for host in hosts
+        _address_with_transport(address_if_ip_literal(host, port), transport, next_hop.host)
+        for host in configured_ips
     ]
     return tuple(address for address in addresses if address is not None)
 

@@ -56,7 +56,7 @@ def encrypt_token(
     text = b"\0".join(plaintexts)
     if compress:
         text = _compress_headers(text)
-    mac = signer.token_mac(context, text)
+    mac = signer.compute_token_mac(context, text)
     buffer = mutable_copy(_ZEROED_MAC_FIELD + text)
     _xor_word(buffer, 0, mac)
     _apply_keystream(signer, mac, buffer)
@@ -83,7 +83,7 @@ def decrypt_token(
     mac = int.from_bytes(buffer[:_MAC_BYTES], "big")
     _apply_keystream(signer, mac, buffer)
     plaintext = immutable_copy(buffer)[_MAC_BYTES:]
-    if signer.token_mac(context, plaintext) != mac:
+    if signer.compute_token_mac(context, plaintext) != mac:
         return []
     texts = (_decompress_headers(plaintext) if is_compressed else plaintext).split(b"\0")
     put_in_bounded_cache(signer.decrypted_token_cache, token, (context, texts))

@@ -43,7 +43,7 @@ cdef inline bytes _unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssiz
     put_flow_address(PyBytes_AS_STRING(result), <Bytes>tokens + start, end - start, True)
     return result
 
-cpdef bytes flow_token(BranchAndRouteSigner signer, bytes param_prefix, bytes call_id,
+cpdef bytes build_flow_token(BranchAndRouteSigner signer, bytes param_prefix, bytes call_id,
     bytes contact, bytes nat_address)
 @cython.locals(offset=int, start=int, end=int, nat_address=bytes)
 cpdef bytes nat_address_from_flow_tokens(
@@ -55,7 +55,8 @@ cdef unsigned long long _flow_token_mac(
 ) except? 0
 @cython.locals(index=int, start=Py_ssize_t, offset=Py_ssize_t, value=bytes, token=bytes)
 cpdef tuple build_edits_to_add_callee_flow_token(
-    BranchAndRouteSigner signer, bytes route, Message response, bytes contact, bytes nat_address
+    BranchAndRouteSigner signer, bytes own_record_route_prefix, Message response, bytes contact,
+    bytes nat_address
 )
 @cython.locals(hostport=bytes, params=bytes, host=bytes, port=bytes, uri=bytes)
-cpdef bytes contact_with_address(bytes contact, bytes nat_address)
+cpdef bytes rewrite_contact_with_nat_address(bytes contact_uri, bytes nat_address)

@@ -46,7 +46,7 @@ _MAC_HEX_DIGITS = 16
 _TRANSPORT_PARAMS_PATTERN = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
 
 
-def flow_token(
+def build_flow_token(
     signer: BranchAndRouteSigner,
     param_prefix: bytes,
     call_id: bytes,
@@ -112,7 +112,7 @@ def _flow_token_mac(
 
 def build_edits_to_add_callee_flow_token(
     signer: BranchAndRouteSigner,
-    route: bytes,
+    own_record_route_prefix: bytes,
     response: Message,
     contact: bytes,
     nat_address: bytes,
@@ -122,17 +122,21 @@ def build_edits_to_add_callee_flow_token(
     The token carries `nat_address`, the NAT address of the callee whose Contact URI is `contact`.
     A proxy may give each party a different Record-Route (RFC 3261 §16.7 step 8).
 
-    `route` is the start of this server's Record-Route entry. The result is one (header index, new
-    value) pair, or empty if that entry is not the top one.
+    `own_record_route_prefix` is the start of this server's Record-Route entry. The result is one
+    (header index, new value) pair, or empty if that entry is not the top one.
     """
     index = response.first_header_index(RECORD_ROUTE)
     if index < 0 or not contact:
         return ()
     start = response.value_start[index]
-    if not slice_equals(response.data, start, start + len(route), route):
+    if not slice_equals(
+        response.data, start, start + len(own_record_route_prefix), own_record_route_prefix
+    ):
         return ()
     value = response.value(index)
-    token = flow_token(signer, CALLEE_FLOW_TOKEN_PARAM, response.call_id, contact, nat_address)
+    token = build_flow_token(
+        signer, CALLEE_FLOW_TOKEN_PARAM, response.call_id, contact, nat_address
+    )
     offset = find_text(value, ROUTE_SIGNATURE_PARAM)
     if offset < 0 or token in value:
         return ()
@@ -159,14 +163,14 @@ def sign_callee_contact(
     )
 
 
-def contact_with_address(contact: bytes, nat_address: bytes) -> bytes:
+def rewrite_contact_with_nat_address(contact_uri: bytes, nat_address: bytes) -> bytes:
     """Return a Contact value whose host and port are replaced by `nat_address`.
 
     This is used for a party whose NAT mapping has changed.
     """
     hostport, _, params = nat_address.partition(b";")
     host, _, port = hostport.rpartition(b":")
-    uri = uri_with(parse_uri(contact), None, host, int(port))
+    uri = uri_with(parse_uri(contact_uri), None, host, int(port))
     if params:  # a parameter must not occur twice (RFC 3261 §19.1.1)
         uri = _TRANSPORT_PARAMS_PATTERN.sub(b"", uri) + b";" + params
     return b"<" + uri + b">"

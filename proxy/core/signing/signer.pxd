@@ -51,7 +51,7 @@ cdef inline bytes _format_branch(unsigned long long mac, unsigned long long suff
     put_hex16(text + 23, suffix)
     return text[:39]
 
-cpdef bytes hex_digits(unsigned long long value, int width)
+cpdef bytes format_fixed_width_hex(unsigned long long value, int width)
 
 @cython.final
 cdef class BranchAndRouteSigner:
@@ -63,8 +63,8 @@ cdef class BranchAndRouteSigner:
         self, Message request, bytes request_uri, bytes routes
     ) except? 0
     @cython.locals(hasher=SipHash)
-    cpdef unsigned long long target_hash(
-        self, bytes uri, bytes received, bytes path, unsigned int attempt
+    cpdef unsigned long long hash_target_for_via_branch(
+        self, bytes uri, bytes received_address, bytes path, unsigned int attempt
     ) except? 0
     @cython.locals(suffix="unsigned long long")
     cpdef bytes make_via_branch(
@@ -91,7 +91,7 @@ cdef class BranchAndRouteSigner:
         self, bytes call_id, bytes host, unsigned long long port, bytes nat_address
     ) except? 0
     @cython.locals(hasher=SipHash)
-    cpdef unsigned long long token_mac(self, bytes call_id, bytes plaintext) except? 0
+    cpdef unsigned long long compute_token_mac(self, bytes call_id, bytes plaintext) except? 0
     @cython.locals(hasher=SipHash)
     cpdef unsigned long long token_keystream(
         self, unsigned long long mac, unsigned long long block_index

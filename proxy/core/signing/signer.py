@@ -47,7 +47,7 @@ _MAGIC_COOKIE = VIA_BRANCH_MAGIC_COOKIE
 _shared_hasher = SipHash()
 
 
-def hex_digits(value: int, width: int) -> bytes:
+def format_fixed_width_hex(value: int, width: int) -> bytes:
     """Return the lowest `width` hex digits of a number; `width` is at most 16."""
     text = _hex16(value)
     return text if width == 16 else text[16 - width :]
@@ -90,7 +90,9 @@ class BranchAndRouteSigner:
         hasher.add_bytes(request.call_id)
         return hasher.finalize() & _LOW_32_BITS
 
-    def target_hash(self, uri: bytes, received: bytes, path: bytes, attempt: int) -> int:
+    def hash_target_for_via_branch(
+        self, uri: bytes, received_address: bytes, path: bytes, attempt: int
+    ) -> int:
         """Return the 32-bit hash that makes the Via branch differ for each target and attempt.
 
         It includes the contact's Path, so that the outbound flows of one phone (RFC 5626) get
@@ -100,9 +102,9 @@ class BranchAndRouteSigner:
         hasher.reset_with_key(self.hash_key_second_half, self.hash_key_first_half, True)
         hasher.add_number(attempt | len(uri) << 32)
         hasher.add_bytes(uri)
-        if received or path:
-            hasher.add_number(len(received))
-            hasher.add_bytes(received)
+        if received_address or path:
+            hasher.add_number(len(received_address))
+            hasher.add_bytes(received_address)
             hasher.add_bytes(path)
         return hasher.finalize() & _LOW_32_BITS
 
@@ -196,7 +198,7 @@ class BranchAndRouteSigner:
         hasher.add_bytes(nat_address)
         return hasher.finalize()
 
-    def token_mac(self, call_id: bytes, plaintext: bytes) -> int:
+    def compute_token_mac(self, call_id: bytes, plaintext: bytes) -> int:
         """Return the MAC that authenticates the plaintext of an encrypted token for one Call-ID.
 
         The keystream that encrypts the token is derived from this MAC.

@@ -63,11 +63,13 @@ cdef class Authentication(Feature):
     cpdef challenge(self, ServerRequest request, bint as_registrar, bytes realm, bint stale,
         int weaker_than_algorithm=*)
     @cython.locals(request_uri=bytes)
-    cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials credentials) except *
+    cpdef bint has_acceptable_qop_and_digest_uri(
+        self, ServerRequest request, Credentials credentials
+    ) except *
     @cython.locals(kind=int, record=bytes, method=bytes, body=bytes, is_correct=bint)
-    cpdef bint verify_response(
+    cpdef bint verify_digest_response(
         self, ServerRequest request, Credentials credentials,
-        CachedUserQueryResult cached_result) except *
+        CachedUserQueryResult subscriber_lookup_result) except *
     @cython.locals(request_hash="unsigned long long", worker=WorkerContext, verdict=int)
     cpdef int record_nonce_use(
         self, ServerRequest request, Credentials credentials, long long issued_ms) except -2

@@ -252,11 +252,13 @@ class Authentication(Feature):
         """
         return self.user_lookup.worker.features[PolicyServices].find_password is not None
 
-    def set_available_ha1_hashes(self, is_hash_available: tuple[bool, bool, bool]) -> None:
+    def offer_only_algorithms_with_stored_ha1(
+        self, has_ha1_per_hash_function: tuple[bool, bool, bool]
+    ) -> None:
         """Restrict digest challenges to the algorithms for which at least one user has a stored
         HA1.
 
-        `is_hash_available` has one flag for each hash function, in the order of `HASHES`.
+        `has_ha1_per_hash_function` has one flag for each hash function, in the order of `HASHES`.
         """
         if self.rules.calculate_ha1 or self.uses_policy_passwords:
             return
@@ -264,7 +266,7 @@ class Authentication(Feature):
             tuple(
                 algorithm
                 for algorithm in self.rules.algorithms
-                if is_hash_available[HASH_BY_ALGORITHM[algorithm]]
+                if has_ha1_per_hash_function[HASH_BY_ALGORITHM[algorithm]]
             )
             or self.rules.algorithms
         )
@@ -295,7 +297,9 @@ class Authentication(Feature):
 
     # -- authentication steps -------------------------------------------------------------------
 
-    def is_acceptable_digest(self, request: ServerRequest, credentials: Credentials) -> bool:
+    def has_acceptable_qop_and_digest_uri(
+        self, request: ServerRequest, credentials: Credentials
+    ) -> bool:
         """Return True if the credentials use an offered qop and match the Request-URI."""
         if credentials.qop == 0:
             if not self.rules.allow_rfc2069 or credentials.algorithm not in (1, 3, 5):
@@ -357,14 +361,21 @@ class Authentication(Feature):
             )
         return issued_ms
 
-    def verify_response(
-        self, request: ServerRequest, credentials: Credentials, cached_result: CachedUserQueryResult
+    def verify_digest_response(
+        self,
+        request: ServerRequest,
+        credentials: Credentials,
+        subscriber_lookup_result: CachedUserQueryResult,
     ) -> bool:
         """Return True if the digest response in the credentials is correct. The check takes equally
         long for an unknown user, so its timing does not reveal which users exist.
         """
         kind = HASH_BY_ALGORITHM[credentials.algorithm]
-        record = cached_result.encoded_rows if cached_result.lookup_status == RESULT_FOUND else b""
+        record = (
+            subscriber_lookup_result.encoded_rows
+            if subscriber_lookup_result.lookup_status == RESULT_FOUND
+            else b""
+        )
         method = request.method.encode()
         body = request.message.body if credentials.qop == 2 else b""
         is_correct = self.digest_verifier.is_response_correct(
@@ -373,7 +384,7 @@ class Authentication(Feature):
         if record and not has_ha1(record, kind):
             request.worker.counters.add(AUTH_NO_HA1_FOR_ALGORITHM, 1)
             return False
-        return is_correct and cached_result.lookup_status == RESULT_FOUND
+        return is_correct and subscriber_lookup_result.lookup_status == RESULT_FOUND
 
     def _cached_subscriber(self, credentials: Credentials, domain: bytes) -> CachedUserQueryResult:
         """Return the cached subscriber lookup result for the user named in the credentials.
@@ -453,7 +464,7 @@ class Authentication(Feature):
         )
         nc = credentials.nc if credentials.nc else 1
         try:
-            verdict = self.used_nonces.record_use(
+            verdict = self.used_nonces.check_and_record_nonce_count(
                 nonce_serial(credentials.nonce), issued_ms, nc, request_hash, worker.wall
             )
         except LockTimeout:
@@ -625,7 +636,7 @@ async def authorize(
     realm = realm or auth.realm_for_uri(request, uri)
     header = AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION
     credentials = auth.find_credentials(request, header, realm, uri)
-    if credentials is None or not auth.is_acceptable_digest(request, credentials):
+    if credentials is None or not auth.has_acceptable_qop_and_digest_uri(request, credentials):
         challenge_for_credentials(request, auth, domain, as_registrar, check_user)
         return None
     expected_realm, realm = realm, credentials.realm
@@ -702,7 +713,7 @@ def _verify_policy_password(
     On failure, report it and return None.
     """
     subscriber = build_subscriber_from_password(credentials.username, credentials.realm, password)
-    if auth.verify_response(request, credentials, subscriber):
+    if auth.verify_digest_response(request, credentials, subscriber):
         return User(credentials.username.removesuffix(b"@" + domain), credentials.realm, domain)
     auth.report_auth_failure(request, credentials, subscriber)
     return None
@@ -732,7 +743,7 @@ async def _authenticate_user(
             if result is None:
                 _reply_auth_unavailable(request)
                 return None
-        if auth.verify_response(request, credentials, result):
+        if auth.verify_digest_response(request, credentials, result):
             return User(query.username, realm, query.domain)
         attempt += 1
         is_found = result.lookup_status == RESULT_FOUND and not query.full_name

@@ -42,7 +42,7 @@ cdef class DigestFastPath:
         self, WorkerContext worker, Message message, int *name_addr, DigestParams *params) except -1
     cdef User verify_credentials(
         self, ServerRequest request, Authentication auth, DigestParams *params, int algorithm)
-    cdef bint verify_response(
+    cdef bint verify_digest_response(
         self, UserCache cache, long long now, Message message, DigestParams *params, int algorithm
     ) except -1
 

@@ -348,7 +348,7 @@ cdef class DigestFastPath:
             )
             or nc < 1
             or not nonces.is_fresh(issued_ms, worker.wall_ms)
-            or not self.verify_response(
+            or not self.verify_digest_response(
                 auth.user_lookup.user_cache, worker.wall, request.message, params, algorithm
             )
         ):
@@ -360,7 +360,7 @@ cdef class DigestFastPath:
             request.message.data, request.source.hostport
         )
         try:
-            verdict = auth.used_nonces.record_use(
+            verdict = auth.used_nonces.check_and_record_nonce_count(
                 serial if serial else 1, issued_ms, <unsigned int>nc, request_hash, worker.wall
             )
         except LockTimeout:
@@ -375,7 +375,7 @@ cdef class DigestFastPath:
         worker.counters.add(AUTH_ACCEPTED, 1)
         return user
 
-    cdef bint verify_response(
+    cdef bint verify_digest_response(
         self, UserCache cache, long long now, Message message, DigestParams *params, int algorithm
     ) except -1:
         """Return True if the response matches the cached HA1. Unknown users take the same time."""

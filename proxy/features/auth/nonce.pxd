@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.core.signing.signer cimport hex_digits, matches_hex16
+from proxy.core.signing.signer cimport format_fixed_width_hex, matches_hex16
 from proxy.core.signing.siphash cimport SipHash, siphash
 from proxy.sip.grammar cimport slice_bytes, word_at
 

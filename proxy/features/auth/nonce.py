@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.core.signing.signer import hex_digits
+from proxy.core.signing.signer import format_fixed_width_hex
 from proxy.core.signing.siphash import SipHash, siphash
 
 NONCE_BYTES = 44
@@ -60,8 +60,10 @@ class DigestNonceIssuer:
         """Return a new signed nonce for a digest challenge with this realm and algorithm. `source`
         is the host that is being challenged.
         """
-        head = slice_bytes(hex_digits(now_ms, 16), 4, 16) + hex_digits(self._new_serial(now_ms), 16)
-        return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
+        head = slice_bytes(format_fixed_width_hex(now_ms, 16), 4, 16) + format_fixed_width_hex(
+            self._new_serial(now_ms), 16
+        )
+        return head + format_fixed_width_hex(self._mac(head, realm, algorithm, source), 16)
 
     def _new_serial(self, now_ms: int) -> int:
         """Return a pseudorandom serial number for a new nonce.

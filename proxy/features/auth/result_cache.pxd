@@ -17,7 +17,9 @@ cdef class CachedUserQueryResult:
 
 
 @cython.locals(cached_result=CachedUserQueryResult)
-cpdef CachedUserQueryResult make_user_query_result(int state, bytes body, long long now)
+cpdef CachedUserQueryResult make_user_query_result(
+    int lookup_status, bytes encoded_rows, long long now
+)
 
 
 cdef class UserCache:

@@ -55,13 +55,15 @@ class CachedUserQueryResult:
     record_version: int
 
 
-def make_user_query_result(state: int, body: bytes, now: int) -> CachedUserQueryResult:
+def make_user_query_result(
+    lookup_status: int, encoded_rows: bytes, now: int
+) -> CachedUserQueryResult:
     """Wrap the result of a user query in a `CachedUserQueryResult`, without storing it in the
     shared cache.
     """
     cached_result = CachedUserQueryResult.__new__(CachedUserQueryResult)
-    cached_result.lookup_status = state
-    cached_result.encoded_rows = body
+    cached_result.lookup_status = lookup_status
+    cached_result.encoded_rows = encoded_rows
     cached_result.result_received_at = cached_result.last_query_sent_at = now
     cached_result.record_version = 0
     return cached_result
@@ -154,17 +156,20 @@ class UserCache:
         except (TableFull, LockTimeout):
             return True  # the reservation is not recorded, so other processes may query too
 
-    def store_result(self, key: bytes, state: int, body: bytes, now: int) -> bool:
-        """Cache the result of a user query under `key`. `state` says whether the user was found,
-        and `body` holds the encoded rows. Return False if the result could not be stored.
+    def store_result(self, key: bytes, query_status: int, encoded_rows: bytes, now: int) -> bool:
+        """Cache the result of a user query under `key`. `query_status` says whether the user was
+        found, and `encoded_rows` holds the encoded rows. Return False if the result could not be
+        stored.
         """
-        if state != _RESULT_FOUND and self._is_negative_cache_full(now):
+        if query_status != _RESULT_FOUND and self._is_negative_cache_full(now):
             self.invalidate(key)
             return False
         try:
             for _ in range(_MAX_CACHE_WRITE_ATTEMPTS):
                 cas_token = self.table.read_with_cas_token(key)[1]
-                if self._write_entry_if_unchanged(key, cas_token, state, now, now, body):
+                if self._write_entry_if_unchanged(
+                    key, cas_token, query_status, now, now, encoded_rows
+                ):
                     return True
         except (TableFull, LockTimeout):
             pass

@@ -32,7 +32,7 @@ from proxy.features.b2bua.reinvite import Reinvite, noop_sdp_callback
 from proxy.features.topology_hiding.b2bua_tags import decrypt_and_parse_replaces_header
 from proxy.features.uac.dialog_requests import mark_byes_pending
 from proxy.sip.message import Message
-from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp, with_sdp
+from proxy.sip.sdp import NULL_ADDRESSES, copy_message_with_sdp, extract_sdp, parse_sdp
 from proxy.subscriptions.user_calls import normalize_contact
 
 if TYPE_CHECKING:
@@ -98,12 +98,12 @@ def cancel_ringing_consultation_call(
     return record.to_uri
 
 
-def request_target_offer(
+def ask_transfer_target_for_sdp_offer(
     bridged_calls: BridgedCalls,
-    key: bytes,
+    dialog_key: bytes,
     transfer_state: TransferState,
-    offer: bytes,
-    connected_line: bytes,
+    transferee_sdp: bytes,
+    asserted_identity_line: bytes,
 ) -> bool:
     """Have the transfer target of an attended transfer asked for its SDP.
 
@@ -112,16 +112,16 @@ def request_target_offer(
     False if that call has ended or is used by another transfer.
 
     Args:
-        key: The key of the dialog in which the transfer was requested.
-        offer: The transferee's SDP, which is offered if the target makes no usable offer itself.
-        connected_line: The P-Asserted-Identity line for the re-INVITE, or empty.
+        dialog_key: The key of the dialog in which the transfer was requested.
+        transferee_sdp: The transferee's SDP, which is offered if the target makes no usable offer
+        itself. asserted_identity_line: The P-Asserted-Identity line for the re-INVITE, or empty.
     """
     target_call = bridged_calls.load_dialog(transfer_state.target_call_key)
 
     def store_offer_request(record: DialogRecord) -> bool:
         if record.bridge_state or (
             record.transfer_state
-            and TransferState.decode(record.transfer_state).target_call_key != key
+            and TransferState.decode(record.transfer_state).target_call_key != dialog_key
         ):
             return False
         if record.transfer_state:
@@ -133,14 +133,14 @@ def request_target_offer(
                 transferor_is_caller=int(not transfer_state.target_is_caller),
                 suppress_notify=1,
             )
-            previous_state.target_call_key = key
-            previous_state.connected_identity_header = connected_line
+            previous_state.target_call_key = dialog_key
+            previous_state.connected_identity_header = asserted_identity_line
         if (
             not record.transfer_state
             or previous_state.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count
         ):
             previous_state.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
-            previous_state.transferee_updated_sdp = offer
+            previous_state.transferee_updated_sdp = transferee_sdp
             previous_state.target_reinvite_cseq = 0
             bridged_calls.store_transfer_and_update_timers(record, previous_state)
         return True
@@ -221,7 +221,7 @@ class TransferTargetSdpFetcher(Reinvite):
             is not self
         ):
             if raw_sdp and not self.offer:  # the transfer has been abandoned
-                self.send_ack(inactive_sdp(raw_sdp))
+                self.send_ack(copy_sdp_with_streams_inactive(raw_sdp))
         elif self.offer and offer:
             self._report_to_transfer(offer, b"")
         elif (
@@ -230,7 +230,7 @@ class TransferTargetSdpFetcher(Reinvite):
             return
         elif offer and dialog is not None and response is not None:
             if self._is_target_still_on_hold(raw_sdp):
-                response = with_sdp(response, SDP_DIRECTION_PATTERN.sub(b"", raw_sdp))
+                response = copy_message_with_sdp(response, SDP_DIRECTION_PATTERN.sub(b"", raw_sdp))
             report_to_transfer = self._report_to_transfer
             rewrite_sdp_for_leg(
                 self.transfer.worker,
@@ -267,9 +267,9 @@ class TransferTargetSdpFetcher(Reinvite):
         if transfer_state is None or party is None or not transfer_state.transferee_updated_sdp:
             return False
         if self.received_sdp:
-            self.send_ack(inactive_sdp(self.received_sdp))
+            self.send_ack(copy_sdp_with_streams_inactive(self.received_sdp))
         transfer_state.sends_offer_to_target = 1
-        self.transfer.set_stored_fields(sends_offer_to_target=1)
+        self.transfer.set_transfer_state_fields(sends_offer_to_target=1)
         TransferTargetSdpFetcher(self.transfer, transfer_state).send_reinvite()
         return True
 
@@ -282,7 +282,7 @@ class TransferTargetSdpFetcher(Reinvite):
         self.bridged_calls.reinvites_for_target_sdp_offer.pop(self.recipient.dialog_key, None)
         dialog = self.transfer.load_dialog()
         if transfer_state.sends_offer_to_target:  # the target must stop sending to the transferee
-            hold_sdp = inactive_sdp(transfer_state.transferee_updated_sdp)
+            hold_sdp = copy_sdp_with_streams_inactive(transfer_state.transferee_updated_sdp)
             if transfer_state.transferee_sdp:
                 Reinvite(
                     self.transfer,
@@ -354,7 +354,7 @@ def restore_consultation_call(
         )
         stored_state.failure_reason, stored_state.transferee_sdp = (
             status,
-            inactive_sdp(transfer_state.target_sdp),
+            copy_sdp_with_streams_inactive(transfer_state.target_sdp),
         )
         return (
             stored_state.step == STEP_REQUESTING_SDP_OFFER
@@ -392,8 +392,8 @@ def is_hold_offer(offer: bytes) -> bool:
     )
 
 
-def inactive_sdp(offer: bytes) -> bytes:
+def copy_sdp_with_streams_inactive(sdp: bytes) -> bytes:
     """Return a copy of an SDP with all streams inactive, usable as a hold answer."""
     return _SDP_MEDIA_SECTION_START_PATTERN.sub(
-        rb"\1\r\na=inactive", SDP_DIRECTION_PATTERN.sub(b"", offer)
+        rb"\1\r\na=inactive", SDP_DIRECTION_PATTERN.sub(b"", sdp)
     )

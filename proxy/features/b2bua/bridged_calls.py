@@ -23,7 +23,7 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.bridged import find_other_dialog_of_bridge
 from proxy.dialog.cseq_shift import allocate_cseq
-from proxy.dialog.deadlines import next_check_time
+from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG_INDEX
@@ -89,7 +89,7 @@ class BridgedCalls:
         are next due. Always return True, meaning that the record has changed.
         """
         store_transfer_state(record, transfer_state)
-        record.next_check_at = next_check_time(
+        record.next_check_at = next_dialog_timer_deadline(
             record, self.worker.wall, self.in_dialog_sender.timer_settings
         )
         return True
@@ -209,12 +209,14 @@ class BridgedCalls:
             ack.send()
         return ack
 
-    def ack_and_bye(self, key: bytes, tag: bytes, sdp_answer: bytes = b"") -> AckRequest | None:
+    def send_ack_and_bye_for_unwanted_2xx(
+        self, dialog_key: bytes, callee_tag: bytes, sdp_answer: bytes = b""
+    ) -> AckRequest | None:
         """Send ACK and BYE to a callee whose 2xx is not wanted; return the ACK.
 
         If the 2xx has an offer, the ACK must still carry an `sdp_answer` (RFC 3261 §13.2.2.4).
         """
-        end = CallPartyReference(key, b"", tag, False)
+        end = CallPartyReference(dialog_key, b"", callee_tag, False)
         party = self.find_party(end)
         if party is None:
             return None
@@ -227,7 +229,7 @@ class BridgedCalls:
         allocated_cseq = [0]
 
         def end_leg(record: DialogRecord) -> bool:
-            leg = record.find_callee(tag)
+            leg = record.find_callee(callee_tag)
             if leg is None:
                 return False
             allocated_cseq[0] = allocate_cseq(leg, False)

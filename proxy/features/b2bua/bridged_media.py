@@ -36,7 +36,7 @@ from proxy.features.media.anchoring import (
 from proxy.sip.address import Address, parse_address, parse_hostport_with_uri_params
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.message import Message, parse
-from proxy.sip.sdp import extract_sdp, with_sdp
+from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
 
 # steps that send one party the other's SDP
 _TRANSFER_STEPS_THAT_EXCHANGE_SDP: Final = (
@@ -178,7 +178,7 @@ class BridgedSdpRewriter:
         )
 
         def finish(rewritten: Message) -> None:
-            callback(with_sdp(message, extract_sdp(rewritten)))
+            callback(copy_message_with_sdp(message, extract_sdp(rewritten)))
 
         def pass_to_last_relay(rewritten: Message) -> None:
             _rewrite_sdp_at_media_relay(
@@ -216,10 +216,12 @@ def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
     callee = read_leg_field(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
     tags = (caller, callee) if dialog.from_caller else (callee, caller)
     values = [b"<sip:side@invalid>;tag=" + tag for tag in tags]
-    return with_header_values(message, dict(zip((FROM, TO), values, strict=True)))
+    return copy_message_with_header_values(message, dict(zip((FROM, TO), values, strict=True)))
 
 
-def with_header_values(message: Message, values_by_header: dict[int, bytes]) -> Message:
+def copy_message_with_header_values(
+    message: Message, values_by_header: dict[int, bytes]
+) -> Message:
     """Return a copy of a message with new values for the headers in `values_by_header`."""
     data = message.data
     header_offsets = [

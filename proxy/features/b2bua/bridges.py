@@ -32,7 +32,7 @@ from proxy.dialog.bridge import (
     read_parking_state,
     read_transfer_state,
 )
-from proxy.dialog.cseq_shift import original_cseq
+from proxy.dialog.cseq_shift import cseq_before_forwarding
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import INVITE_CSEQ_OFFSET
@@ -46,7 +46,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.validation import remote_target_and_route_set
 from proxy.features.b2bua.attended_transfer import TransferTargetSdpFetcher
 from proxy.features.b2bua.bridged_calls import BridgedCalls, current_callee_tag
-from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, with_header_values
+from proxy.features.b2bua.bridged_media import BridgedSdpRewriter, copy_message_with_header_values
 from proxy.features.b2bua.local_leg import has_local_callee
 from proxy.features.b2bua.parking import retrieve_or_recall_if_due, start_parking_recall
 from proxy.features.b2bua.recall import may_recall_transferor
@@ -61,7 +61,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.cseq import translate_in_dialog_request_cseq
 from proxy.features.dialog_tracking.identity import header_line
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media.hooks import install_media
+from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.topology_hiding.b2bua_tags import unmask_tags_in_response
 from proxy.features.topology_hiding.call_ids import internal_call_id
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
@@ -214,7 +214,7 @@ class BridgeManager(BridgedCalls):
                 self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
                 return 200
             if is_transferor:  # the transferor needs no final NOTIFY
-                self.get_or_create_transfer(dialog.key).set_stored_fields(suppress_notify=1)
+                self.get_or_create_transfer(dialog.key).set_transfer_state_fields(suppress_notify=1)
             self.get_or_create_transfer(dialog.key).cancel()
         elif transfer_state is not None and _should_call_transferor_back_after_bye(
             dialog, transfer_state
@@ -277,7 +277,9 @@ class BridgeManager(BridgedCalls):
         )
         return next(candidates, None)
 
-    def consume_ack_or_cancel(self, forwarding_state: ForwardingState, dialog: Dialog) -> bool:
+    def absorb_ack_or_cancel_if_uas(
+        self, forwarding_state: ForwardingState, dialog: Dialog
+    ) -> bool:
         """Absorb an ACK or CANCEL if the server itself is the callee, as for a parked call.
 
         Return True in that case, and False if the request must be forwarded.
@@ -287,7 +289,9 @@ class BridgeManager(BridgedCalls):
             self.uas_for_call_parking.on_ack(forwarding_state.message, local_dialog)
         return local_dialog is not None
 
-    def bridge_ack_or_cancel(self, forwarding_state: ForwardingState, dialog: Dialog) -> bool:
+    def rewrite_ack_or_cancel_for_other_leg(
+        self, forwarding_state: ForwardingState, dialog: Dialog
+    ) -> bool:
         """Rewrite an ACK or CANCEL so that it is forwarded in the other dialog of a bridged call.
         Return False if it is not meant for that dialog.
         """
@@ -306,10 +310,10 @@ class BridgeManager(BridgedCalls):
         leg = record.find_callee(current_callee_tag(partner)) or Leg()
         partner.on_in_dialog_request(forwarding_state.message)
         sender, receiver = build_from_and_to_headers(record, leg, not partner.from_caller)
-        forwarding_state.rewrite_dialog_header(FROM, sender)
-        forwarding_state.rewrite_dialog_header(TO, receiver)
+        forwarding_state.rewrite_from_to_or_call_id(FROM, sender)
+        forwarding_state.rewrite_from_to_or_call_id(TO, receiver)
         if record.call_id != forwarding_state.message.call_id:
-            forwarding_state.rewrite_dialog_header(CALL_ID, record.call_id)
+            forwarding_state.rewrite_from_to_or_call_id(CALL_ID, record.call_id)
         target, forwarding_state.remaining_routes = remote_target_and_route_set(partner)
         forwarding_state.request_uri = target or forwarding_state.request_uri
         forwarding_state.drops_last_route_value = True  # the existing Route headers are replaced
@@ -353,7 +357,7 @@ class BridgeManager(BridgedCalls):
         from_caller = not partner.from_caller
         leg = record.find_callee(current_callee_tag(partner)) or Leg()
         recipient, sender = build_from_and_to_headers(record, leg, from_caller)
-        cseq = original_cseq(
+        cseq = cseq_before_forwarding(
             dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
         )
         values = {
@@ -362,15 +366,15 @@ class BridgeManager(BridgedCalls):
             CSEQ: b"%d %b" % (cseq, response.cseq_method.encode()),
         }
         if record.call_id == response.call_id:
-            return with_header_values(response, values)
-        message = with_header_values(response, {**values, CALL_ID: record.call_id})
+            return copy_message_with_header_values(response, values)
+        message = copy_message_with_header_values(response, {**values, CALL_ID: record.call_id})
         address = self.worker.server_identity.listeners[0]
         hand_over = self.worker.hand_over_to_call_id_owner
         if hand_over is not None and hand_over(0, address.sockaddr, message.data):
             return response  # another worker has the requester; this untranslated copy is dropped
         return message
 
-    def sdp_rewriter_for(self, dialog: Dialog, may_be_transferred: bool) -> Any:
+    def sdp_rewriter_for_dialog(self, dialog: Dialog, may_be_transferred: bool) -> Any:
         """Return the object that rewrites the SDP of a call's in-dialog messages, or None if no
         rewriting is needed.
 
@@ -468,7 +472,7 @@ class BridgeManager(BridgedCalls):
             if transfer is None:
                 transfer = Transfer(self, dialog.key)
                 transfer.add_to_running_transfers()
-            transfer.set_stored_fields()
+            transfer.set_transfer_state_fields()
             transfer.continue_attended_transfer()
             return
         if transfer is not None:
@@ -480,7 +484,7 @@ class BridgeManager(BridgedCalls):
         ):
             if self.resume_transfer_callback is None:
                 return  # this worker is still starting; the timekeeper will retry
-            self.get_or_create_transfer(dialog.key).set_stored_fields(
+            self.get_or_create_transfer(dialog.key).set_transfer_state_fields(
                 internal_start_attempt_count=transfer_state.internal_start_attempt_count + 1
             )
             self.resume_transfer_callback(dialog, transfer_state)
@@ -561,7 +565,7 @@ class BridgeManager(BridgedCalls):
         internal = unmask_tags_in_response(self.worker.branch_and_route_signer, response)
         call_id = internal_call_id(self.worker.branch_and_route_signer, internal.call_id)
         if call_id != internal.call_id:
-            internal = with_header_values(internal, {CALL_ID: call_id})
+            internal = copy_message_with_header_values(internal, {CALL_ID: call_id})
         dialog = self.dialog_tracker.match_dialog(internal)
         bridge = None if dialog is None else read_bridge_state(dialog.encoded_record)
         if (
@@ -569,7 +573,7 @@ class BridgeManager(BridgedCalls):
             and bridge is not None
             and self._is_orphaned_2xx(internal, dialog, bridge)
         ):
-            self.ack_and_bye(dialog.key, internal.to_tag)
+            self.send_ack_and_bye_for_unwanted_2xx(dialog.key, internal.to_tag)
             return True
         if dialog is not None and bridge is not None and _is_late_2xx(internal, dialog, bridge):
             self._reject_late_2xx(internal, dialog)
@@ -589,7 +593,7 @@ class BridgeManager(BridgedCalls):
         """
         leg = dialog.record().find_callee(response.to_tag)
         if leg is not None and leg.is_confirmed:
-            self.ack_and_bye(dialog.key, response.to_tag)
+            self.send_ack_and_bye_for_unwanted_2xx(dialog.key, response.to_tag)
         else:
             self.send_ack(
                 CallPartyReference(dialog.key, dialog.did, response.to_tag, False),
@@ -729,5 +733,7 @@ def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeMana
     bridged_calls = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
     if CallTracker in worker.features:
         worker.features[CallTracker].bridged_calls = bridged_calls
-    install_media(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines
+    install_media_anchoring(
+        worker, worker.features.get(MediaAnchor)
+    )  # its hooks also rewrite o= lines
     return bridged_calls

@@ -17,7 +17,7 @@ from proxy.dialog.bridge import (
     mark_party_as_having_left,
     store_transfer_state,
 )
-from proxy.dialog.deadlines import next_check_time
+from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_USES_MEDIA_RELAY
@@ -41,7 +41,7 @@ class _CallToBridge(NamedTuple):
     flags_to_copy_to_other_call: int
 
 
-def bridge_dialog_records(
+def mark_transferee_and_target_as_bridged(
     transfer: PersistentTransfer,
     dialog: Dialog,
     state: TransferState,
@@ -52,8 +52,8 @@ def bridge_dialog_records(
     """Store in the dialog records of the transferee and the transfer target that they are bridged
     to each other. Return False if that was already done.
 
-    `dialog` is the call in which the transfer was requested. It differs from `transferee_call` if
-    an earlier transfer has bridged the two.
+    `dialog` is the call in which the transfer was requested. It differs from
+    `transferee_call` if an earlier transfer has bridged the two.
     """
     is_caller = bool(state.target_is_caller)  # in the target's own dialog
     replaced_end = CallPartyReference(
@@ -127,7 +127,7 @@ def _store_bridge_partner(
     record.flags |= partner.flags_to_copy_to_other_call
     if call_party.is_caller:
         confirm_leg(leg, record)
-    record.next_check_at = next_check_time(
+    record.next_check_at = next_dialog_timer_deadline(
         record, transfer.worker.wall, transfer.in_dialog_sender.timer_settings
     )
     return True

@@ -28,8 +28,8 @@ from proxy.dialog.bridge import (
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.transitions import extract_sdp_to_store
-from proxy.features.b2bua.attended_transfer import inactive_sdp
-from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg, with_header_values
+from proxy.features.b2bua.attended_transfer import copy_sdp_with_streams_inactive
+from proxy.features.b2bua.bridged_media import copy_message_with_header_values, rewrite_sdp_for_leg
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.messages import wrap_sdp_in_synthetic_request
 from proxy.features.b2bua.refer_handler import AcceptedTransfer
@@ -73,7 +73,10 @@ class _ClickToCall(Transfer):
         This repeats every second while the first party rings. If it stops, another worker resends
         the INVITE.
         """
-        if self.bridged_calls.transfers.get(self.dialog_key) is self and self.set_stored_fields():
+        if (
+            self.bridged_calls.transfers.get(self.dialog_key) is self
+            and self.set_transfer_state_fields()
+        ):
             self.worker.transaction_layer.timers.start(
                 self.worker.now, _WORKER_HEARTBEAT_INTERVAL_S, self, _HEARTBEAT_TIMER_ID
             )
@@ -108,7 +111,9 @@ class _ClickToCall(Transfer):
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(tag)
         if dialog is None or record is None or leg is None or not extract_sdp(response):
-            self.ack_request = self.bridged_calls.ack_and_bye(self.dialog_key, tag)
+            self.ack_request = self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(
+                self.dialog_key, tag
+            )
             self.close()
             return
         cseq, offer = last_sent_cseq(leg, False), extract_sdp_to_store(response)
@@ -117,7 +122,7 @@ class _ClickToCall(Transfer):
             self._call_second_party(cseq, b"", offer)
             return
         ack = wrap_sdp_in_synthetic_request(
-            record, leg, False, "ACK", cseq, inactive_sdp(extract_sdp(response))
+            record, leg, False, "ACK", cseq, copy_sdp_with_streams_inactive(extract_sdp(response))
         )
         rewrite_sdp_for_leg(
             self.worker,
@@ -170,7 +175,7 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     bridged_calls: BridgeManager = worker.features[CallTracker].bridged_calls
     message = parse(transfer_state.refer_request)
     local_address = worker.server_identity.contact_address(0, b"").partition(b";")[0]
-    invite = with_header_values(
+    invite = copy_message_with_header_values(
         message, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (local_address, message.branch)}
     )
     user, address = _local_user_in_ruri_or_from(worker, message), parse_address(b"127.0.0.1", 0)

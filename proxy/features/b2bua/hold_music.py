@@ -30,9 +30,12 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.attended_transfer import SDP_DIRECTION_PATTERN, inactive_sdp
+from proxy.features.b2bua.attended_transfer import (
+    SDP_DIRECTION_PATTERN,
+    copy_sdp_with_streams_inactive,
+)
 from proxy.features.b2bua.messages import AckRequest
-from proxy.features.b2bua.offer_answer import is_sdp_compatible, reusable_sdp_offer
+from proxy.features.b2bua.offer_answer import is_new_sdp_usable_without_reinvite, reusable_sdp_offer
 from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, noop_sdp_callback
 from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
@@ -140,7 +143,7 @@ class MusicOnHold(TimerOwner):
         ):
             resume = self._pause_transfer_during_reinvite(connect)
             received_sdp = self.transfer.offerless_reinvite_to_transferee.received_sdp
-            self.transfer.answer_pending_offer(raw_sdp, lambda: resume(received_sdp, b""))
+            self.transfer.send_ack_with_sdp_answer(raw_sdp, lambda: resume(received_sdp, b""))
         else:
             self.send_hold_offer(raw_sdp, connect)
 
@@ -192,7 +195,7 @@ class MusicOnHold(TimerOwner):
         _, transfer_state = self.transfer.load_dialog_and_state()
         if transfer_state is None or transfer_state.step != STEP_CALLING_TARGET:
             return
-        self.transfer.set_stored_fields(
+        self.transfer.set_transfer_state_fields(
             moh_uri=b"", moh_reinvite_cseq=transfer_state.interim_ack_cseq
         )
         if transfer_state.has_transferor_left and not transfer_state.interim_answer_sdp:
@@ -207,10 +210,10 @@ class MusicOnHold(TimerOwner):
             _, transfer_state = self.transfer.load_dialog_and_state()
             if transfer_state is None:
                 return
-            is_new = offer != b"" and not is_sdp_compatible(
+            is_new = offer != b"" and not is_new_sdp_usable_without_reinvite(
                 transfer_state.sdp_offered_to_target, offer, offer
             )
-            self.transfer.set_stored_fields(
+            self.transfer.set_transfer_state_fields(
                 needs_transferee_offer=int(is_new),
                 interim_ack_cseq=transfer_state.interim_ack_cseq if offer else 0,
             )
@@ -231,7 +234,7 @@ class MusicOnHold(TimerOwner):
 
         def store_offer(raw_sdp: bytes, answer: bytes) -> None:
             if raw_sdp:
-                self.transfer.set_stored_fields(moh_offer_sdp=offer)
+                self.transfer.set_transfer_state_fields(moh_offer_sdp=offer)
             on_sdp(raw_sdp, answer)
 
         self._reinvite_transferee("moh_reinvite_cseq", offer, store_offer)
@@ -295,7 +298,7 @@ class MusicOnHold(TimerOwner):
             and transfer_state.has_transferor_and_transferee
         ):
             call_party = transfer_state.transferor_endpoint(self.transfer.dialog_key)
-            hold_sdp = inactive_sdp(self.transferee_sdp)
+            hold_sdp = copy_sdp_with_streams_inactive(self.transferee_sdp)
             self.transfer.is_hold_reinvite_pending = True
             Reinvite(
                 self.transfer,
@@ -388,6 +391,6 @@ class MusicOnHold(TimerOwner):
         """
         if self.transferor_reinvite is not None:
             self.transferor_reinvite.send_ack(
-                sdp_answer or inactive_sdp(self.transferor_reinvite.received_sdp)
+                sdp_answer or copy_sdp_with_streams_inactive(self.transferor_reinvite.received_sdp)
             )
         self.transfer.close()

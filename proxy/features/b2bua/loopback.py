@@ -72,6 +72,6 @@ class InternalRequestInjector(TimerOwner):
         No ACK message is built; the INVITE's server transaction is only told that one has arrived.
         """
         if request.server_transaction is not None:
-            self.worker.transaction_layer.run_transition(
+            self.worker.transaction_layer.apply_event_to_state_machine(
                 request.server_transaction, _TRANSACTION_EVENT_ACK_RECEIVED, None, self.worker.now
             )

@@ -21,7 +21,7 @@ from proxy.dialog.bridge import STEP_REINVITING_TARGET, CallPartyReference, Tran
 from proxy.dialog.dialog import Dialog
 from proxy.features.b2bua.attended_transfer import (
     SDP_DIRECTION_PATTERN,
-    inactive_sdp,
+    copy_sdp_with_streams_inactive,
     is_hold_offer,
 )
 from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
@@ -68,14 +68,16 @@ def reusable_sdp_offer(dialog: Dialog, call_party: CallPartyReference) -> bytes:
     return SDP_DIRECTION_PATTERN.sub(b"", text)  # the party may be on hold
 
 
-def is_sdp_compatible(current_sdp: bytes, offered_sdp: bytes, peer_answer: bytes) -> bool:
+def is_new_sdp_usable_without_reinvite(
+    new_sdp: bytes, previously_offered_sdp: bytes, peer_answer: bytes
+) -> bool:
     """Return True if a party's new SDP has changed so little that its peer needs no re-INVITE.
 
-    `current_sdp` is the party's new SDP. `offered_sdp` is its earlier SDP, which the peer was
-    offered, and `peer_answer` is the peer's answer. `current_sdp` must have the same addresses,
-    transport and direction as `offered_sdp`, and all codecs of `peer_answer`.
+    `new_sdp` is the party's new SDP. `previously_offered_sdp` is its earlier SDP, which the peer
+    was offered, and `peer_answer` is the peer's answer. `new_sdp` must have the same addresses,
+    transport and direction as `previously_offered_sdp`, and all codecs of `peer_answer`.
     """
-    streams = [parse_sdp(item).streams for item in (current_sdp, offered_sdp, peer_answer)]
+    streams = [parse_sdp(item).streams for item in (new_sdp, previously_offered_sdp, peer_answer)]
     if len({len(item) for item in streams}) > 1:
         return False
     for current, previous, other_stream in zip(*streams, strict=True):
@@ -169,14 +171,19 @@ class OfferlessReinviteToTransferee(Reinvite):
 
         party_sdp = self.received_sdp or (record.caller if self.recipient.is_caller else leg).sdp
         ack = wrap_sdp_in_synthetic_request(
-            record, leg, self.recipient.is_caller, "ACK", self.cseq, sdp or inactive_sdp(party_sdp)
+            record,
+            leg,
+            self.recipient.is_caller,
+            "ACK",
+            self.cseq,
+            sdp or copy_sdp_with_streams_inactive(party_sdp),
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, ack, send)
         return True
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Store the SDP answer in the transfer state, then send it to the transferee in the ACK."""
-        if self.transfer.set_stored_fields(
+        if self.transfer.set_transfer_state_fields(
             interim_answer_sdp=sdp_answer, moh_reinvite_cseq=self.cseq
         ):
             super().send_ack(sdp_answer)
@@ -205,7 +212,9 @@ def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> Non
 
 def _offer_sdp_to_transferee(transfer: Transfer, **values: int) -> None:
     """Re-INVITE the transferee with the target's SDP, instead of asking for an offer."""
-    transfer.set_stored_fields(needs_transferee_offer=0, transferee_reinvite_cseq=0, **values)
+    transfer.set_transfer_state_fields(
+        needs_transferee_offer=0, transferee_reinvite_cseq=0, **values
+    )
     transfer.retry_transferee_reinvite()
 
 
@@ -274,7 +283,7 @@ class ReinviteToTransferTarget(Reinvite):
             return
         if status != STATUS_REQUEST_PENDING:
             super().on_final_status(status)
-        elif not self.transfer.answer_pending_offer(
+        elif not self.transfer.send_ack_with_sdp_answer(
             transfer_state.target_sdp, self.transfer.back_off_after_glare
         ):
             self.transfer.back_off_after_glare()
@@ -291,7 +300,9 @@ def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
         transfer_state is not None
         and transfer_state.sdp_renegotiation_count >= _MAX_SDP_RENEGOTIATIONS
     ):
-        transfer.set_stored_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
+        transfer.set_transfer_state_fields(
+            moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
+        )
         transfer.abort_after_target_answered(b"488 Not Acceptable Here")
     elif transfer_state is not None and transfer_state.is_attended:
         transfer.advance_state_machine(
@@ -327,7 +338,7 @@ def _on_target_sdp_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes)
     start_bridging = partial(transfer.start_bridging, transfer_state.target_ack_cseq, b"")
     if not sdp_answer:
         transfer.abort_after_target_answered(b"488 Not Acceptable Here")
-    elif transfer.answer_pending_offer(sdp_answer, start_bridging):
+    elif transfer.send_ack_with_sdp_answer(sdp_answer, start_bridging):
         return
     elif has_media_address_changed(sdp_answer, transfer_state.target_sdp):
         transfer.advance_state_machine(

@@ -190,7 +190,9 @@ def _find_parked_call(bridged_calls: BridgeManager, slot: bytes) -> Dialog | Non
             if parking_state is None or parking_state.slot != slot:
                 continue
             transfer_state = read_transfer_state(dialog.encoded_record)
-            if transfer_state is not None and not transfer_state.is_caller_replaced(name):
+            if transfer_state is not None and not transfer_state.has_replaced_consultation_caller(
+                name
+            ):
                 continue
             # otherwise it is still ringing at the media server
             if _callee_tag_of_parked_call(dialog.record(), parking_state):
@@ -203,7 +205,7 @@ def _is_parking_in_progress(bridged_calls: BridgeManager, dialog: Dialog) -> boo
     transfer_state = read_transfer_state(dialog.encoded_record)
     bridge = read_bridge_state(dialog.encoded_record)
     if transfer_state is not None:
-        return transfer_state.is_caller_replaced(dialog.key)
+        return transfer_state.has_replaced_consultation_caller(dialog.key)
     if bridge is None:
         return False
     return bridged_calls.is_transfer_active(

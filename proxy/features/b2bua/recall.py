@@ -11,7 +11,11 @@ from typing import Final
 from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.bridge import TransferState
-from proxy.features.b2bua.refer import decode_billed_user, make_server_initiated_transfer, user_uri
+from proxy.features.b2bua.refer import (
+    build_aor_uri,
+    decode_billed_user,
+    make_server_initiated_transfer,
+)
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
 
@@ -56,7 +60,7 @@ def build_recall_after_failed_transfer(
     refer_to_header = parse(failed_state.refer_request).header(TO) or b""
     transfer_state = make_server_initiated_transfer(
         failed_state.transferor_endpoint(key),
-        user_uri(user),
+        build_aor_uri(user),
         token,
         _RECALL_AS_TRANSFER_INITIATOR,
         refer_to_header,

@@ -34,13 +34,14 @@ class ReferTarget(NamedTuple):
 
 
 def parse_refer_to(
-    refer: Message, domains: Domains, user: User | None = None, is_phone: bool = True
+    refer: Message, domains: Domains, transferor: User | None = None, is_sender_a_phone: bool = True
 ) -> ReferTarget | None:
     """Parse a REFER's Refer-To; return None if it is invalid or does not ask for an INVITE.
 
-    A `tel:` URI is converted to a SIP URI in the local domain of the transferor, who is `user` if
-    known. If `is_phone` is set, a number at the sender's own host is converted in the same way,
-    because many phones append their address to the number that the user entered.
+    A `tel:` URI is converted to a SIP URI in the local domain of the transferor, who is
+    `transferor` if known. If `is_sender_a_phone` is set, a number at the sender's own host is
+    converted in the same way, because many phones append their address to the number that the user
+    entered.
     """
     value = refer.header(REFER_TO)
     if value is None:
@@ -52,7 +53,7 @@ def parse_refer_to(
         method = uri.param(b"method") or b"INVITE"
         if method.upper() != b"INVITE" or not (uri.is_sip or uri.scheme == b"tel"):
             return None
-        local_uri = _transferor_local_uri(refer, domains, user)
+        local_uri = _transferor_local_uri(refer, domains, transferor)
         if uri.scheme == b"tel":
             local_uri = local_uri or _default_domain_uri(refer, domains)
             number = uri.user.partition(b";")[0].translate(None, VISUAL_SEPARATORS)
@@ -63,7 +64,7 @@ def parse_refer_to(
         contact_hosts = {
             parse_uri(item).host for item in map(_uri_of_contact, refer.named(b"Contact")) if item
         }
-        if local_uri is not None and is_phone and uri.user and uri.host in contact_hosts:
+        if local_uri is not None and is_sender_a_phone and uri.user and uri.host in contact_hosts:
             return ReferTarget(uri_with(local_uri, uri.user, None, None), replaces)
         return ReferTarget(_without_method_param(target_uri), replaces)
     except (BadMessage, ValueError):
@@ -80,7 +81,7 @@ def _transferor_local_uri(refer: Message, domains: Domains, user: User | None) -
     sender = parse_uri(refer.from_uri)
     domain = domains.local_domain_for_host(sender.host) if sender.is_sip else None
     if user is not None and domain != user.domain and domains.is_local_host(user.domain):
-        return parse_uri(user_uri(user))
+        return parse_uri(build_aor_uri(user))
     return sender if domain else None
 
 
@@ -100,7 +101,7 @@ def _bracket_ipv6_host(host: bytes) -> bytes:
     return b"[%b]" % host if b":" in host and not host.startswith(b"[") else host
 
 
-def user_uri(user: User) -> bytes:
+def build_aor_uri(user: User) -> bytes:
     """Return the address of record of a local user as a SIP URI."""
     return b"sip:%b@%b" % (escape_user(user.name), _bracket_ipv6_host(user.domain))
 
@@ -112,7 +113,7 @@ def decode_billed_user(text: bytes) -> User | None:
     return User(*text.split(b"\0")) if text else None
 
 
-def transferor_headers(refer: Message, user: User | None, domains: Domains) -> bytes:
+def build_referred_by_and_diversion(refer: Message, user: User | None, domains: Domains) -> bytes:
     """Return the Referred-By and Diversion lines that name the transferor to the target.
 
     Referred-By is copied from the REFER (RFC 3892 §2.2). Diversion is needed because the new call
@@ -123,27 +124,31 @@ def transferor_headers(refer: Message, user: User | None, domains: Domains) -> b
     sender = parse_uri(refer.from_uri)
     is_anonymous = sender.is_sip and is_anonymous_uri(sender)
     is_own_from = is_anonymous or (sender.is_sip and domains.is_local_host(sender.host))
-    transferor_uri = refer.from_uri if user is None else user_uri(user)
+    transferor_uri = refer.from_uri if user is None else build_aor_uri(user)
     referrer = refer.header(REFERRED_BY) or b"<%b>" % (
         refer.from_uri if is_own_from else transferor_uri
     )
     is_private = is_anonymous or asks_for_identity_privacy(refer, None)
-    return header_line(b"Referred-By", referrer) + diversion_line(transferor_uri, is_private)
+    return header_line(b"Referred-By", referrer) + build_diversion_header_line(
+        transferor_uri, is_private
+    )
 
 
-def diversion_line(diverter: bytes, is_private: bool = False) -> bytes:
-    """Return the Diversion header line for a call that `diverter` transfers."""
-    value = diversion_value(diverter, b"deflection")
+def build_diversion_header_line(transferor_uri: bytes, is_private: bool = False) -> bytes:
+    """Return the Diversion header line for a call that `transferor_uri` transfers."""
+    value = diversion_value(transferor_uri, b"deflection")
     return header_line(b"Diversion", value + (b";privacy=full" if is_private else b""))
 
 
-def derive_new_dialog_key(key: bytes, token: bytes) -> bytes:
+def derive_dialog_key_for_new_call(existing_dialog_key: bytes, token: bytes) -> bytes:
     """Return the dialog key for a new call that the server places on behalf of the existing dialog
-    `key`, such as the call to a transfer target.
+    `existing_dialog_key`, such as the call to a transfer target.
 
     The call has its own Call-ID, because a trunk that has seen the old one rejects it with 482.
     """
-    return dialog_key(new_call_id_with_same_worker_hash(token, key.partition(b"\0")[0]), token)
+    return dialog_key(
+        new_call_id_with_same_worker_hash(token, existing_dialog_key.partition(b"\0")[0]), token
+    )
 
 
 def is_sip_uri(uri: bytes) -> bool:
@@ -267,18 +272,20 @@ def make_server_initiated_transfer(
         control_command=command,
     )
     transfer_state.transferor_is_caller, transfer_state.target = int(transferor.is_caller), target
-    transfer_state.target_call_key = derive_new_dialog_key(transferor.dialog_key, token)
+    transfer_state.target_call_key = derive_dialog_key_for_new_call(transferor.dialog_key, token)
     return transfer_state
 
 
-def refer_notify_content(cseq: int, status: bytes, is_last: bool) -> tuple[bytes, bytes]:
+def build_refer_notify_headers_and_body(
+    refer_cseq: int, status_and_reason: bytes, terminates_subscription: bool
+) -> tuple[bytes, bytes]:
     """Return the headers and the sipfrag body of a NOTIFY that reports the progress of a transfer
-    (RFC 3515 §2.4.4). `cseq` is the REFER's CSeq, and `status` the status code and reason to
-    report. `is_last` terminates the subscription.
+    (RFC 3515 §2.4.4). `refer_cseq` is the REFER's CSeq, and `status_and_reason` the status code and
+    reason to report. `terminates_subscription` terminates the subscription.
     """
-    state = b"terminated;reason=noresource" if is_last else b"active;expires=300"
-    headers = b"Event: refer;id=%d\r\nSubscription-State: %b\r\n" % (cseq, state)
-    return headers, b"SIP/2.0 %b\r\n" % status
+    state = b"terminated;reason=noresource" if terminates_subscription else b"active;expires=300"
+    headers = b"Event: refer;id=%d\r\nSubscription-State: %b\r\n" % (refer_cseq, state)
+    return headers, b"SIP/2.0 %b\r\n" % status_and_reason
 
 
 def find_leg_of_party(record: DialogRecord, call_party: CallPartyReference) -> Leg | None:

@@ -30,7 +30,7 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import user_at_host
+from proxy.dialog.ended_call import extract_user_at_host
 from proxy.dialog.layout import FLAG_HAS_BRIDGE_STATE
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import (
@@ -44,8 +44,8 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.b2bua.attended_transfer import (
     cancel_ringing_consultation_call,
+    copy_sdp_with_streams_inactive,
     find_consultation_call,
-    inactive_sdp,
 )
 from proxy.features.b2bua.bridged_calls import current_callee_tag
 from proxy.features.b2bua.bridged_media import has_media_relay, parse_stored_address
@@ -54,17 +54,17 @@ from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.offer_answer import reusable_sdp_offer
 from proxy.features.b2bua.refer import (
     ReferTarget,
+    build_aor_uri,
+    build_diversion_header_line,
+    build_referred_by_and_diversion,
     build_target_invite,
     decode_billed_user,
-    derive_new_dialog_key,
-    diversion_line,
+    derive_dialog_key_for_new_call,
     find_leg_of_party,
     has_refer_sub_false,
     is_sip_uri,
     parse_refer_to,
     transferee_name_addr,
-    transferor_headers,
-    user_uri,
 )
 from proxy.features.b2bua.stored_transfer import find_transferee
 from proxy.features.b2bua.transfer import SDP_ANSWER_TIMEOUT_S, Transfer
@@ -157,7 +157,7 @@ class AcceptedTransfer:
                 transfer, find_transferee(dialog, transfer_state)
             )
             music_on_hold.send_hold_offer(
-                inactive_sdp(transfer_state.sdp_offered_to_target),
+                copy_sdp_with_streams_inactive(transfer_state.sdp_offered_to_target),
                 lambda raw_sdp, answer: (
                     None if answer else music_on_hold.continue_without_music_server()
                 ),
@@ -172,7 +172,7 @@ class AcceptedTransfer:
         handler, transfer_state = self.transfer_handler, self.transfer_state
         bridged_calls, worker = handler.bridged_calls, handler.worker
         tag = _local_tag_from_refer(worker, b"music", parse(transfer_state.refer_request))
-        key = transfer_state.moh_call_key or derive_new_dialog_key(handler.dialog_key, tag)
+        key = transfer_state.moh_call_key or derive_dialog_key_for_new_call(handler.dialog_key, tag)
         dialog = bridged_calls.load_dialog(handler.dialog_key)
         stored_call = bridged_calls.load_dialog(key)
         transferee = None if dialog is None else find_transferee(dialog, transfer_state)
@@ -192,7 +192,7 @@ class AcceptedTransfer:
             if not transfer_state.moh_reinvite_cseq:
                 music_on_hold.continue_without_music_server()
             return
-        handler.set_stored_fields(moh_call_key=key)
+        handler.set_transfer_state_fields(moh_call_key=key)
         record = transferee_call.record()
         handler.music_on_hold = music_on_hold
 
@@ -413,7 +413,7 @@ def _fill_state_from_refer(
     transfer_state.suppress_notify = int(has_refer_sub_false(refer))
     # the transferor is about to get a BYE
     transfer_state.has_transferor_left = transfer_state.sends_bye_to_transferor
-    transfer_state.target_call_key = derive_new_dialog_key(
+    transfer_state.target_call_key = derive_dialog_key_for_new_call(
         dialog.key, _local_tag_from_refer(request.worker, b"tag", refer)
     )
     transfer_state.target, transfer_state.replaces_header = refer_target
@@ -452,7 +452,9 @@ def prepare_call_to_transfer_target(
         and bridged_calls.load_dialog(transfer_state.target_call_key) is None
     ):
         transfer_state.sdp_offered_to_target = reusable_sdp_offer(transferee_call, transferee)
-        transfer.set_stored_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
+        transfer.set_transfer_state_fields(
+            sdp_offered_to_target=transfer_state.sdp_offered_to_target
+        )
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
     headers = _referred_by_and_diversion_lines(
@@ -491,7 +493,7 @@ def _referred_by_and_diversion_lines(
     """
     refer = parse(transfer_state.refer_request)
     if refer.has(REFER_TO):
-        return transferor_headers(refer, user, worker.registrar.rules.domains)
+        return build_referred_by_and_diversion(refer, user, worker.registrar.rules.domains)
     if user is None:
         return b""
     caller = record.from_uri if transferee.is_caller else record.to_uri
@@ -502,7 +504,7 @@ def _referred_by_and_diversion_lines(
         local_aor(worker, caller),
         local_aor(worker, transfer_state.target),
     )
-    return b"" if is_party else diversion_line(user_uri(user))
+    return b"" if is_party else build_diversion_header_line(build_aor_uri(user))
 
 
 def _build_transfer_invite(
@@ -604,7 +606,7 @@ def _track_transfer_call(
     if dialog is None:
         return False
     transferor = transfer_state.control_command or (
-        user.aor if user else user_at_host(parse(transfer_state.refer_request).from_uri)
+        user.aor if user else extract_user_at_host(parse(transfer_state.refer_request).from_uri)
     )
 
     def store_transferor(record: DialogRecord) -> bool:

@@ -19,7 +19,7 @@ from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, wrap_sdp_
 from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.topology_hiding.session_timers import (
     on_2xx_to_own_reinvite,
-    reinvite_timer_headers,
+    session_timer_headers_for_reinvite,
     store_sent_sdp,
 )
 from proxy.features.uac.dialog_requests import GLARE_STATUSES, via_branch_hash_input
@@ -101,7 +101,7 @@ class Reinvite(TimerOwner):
 
         def send(message: Message) -> None:
             self.sent_sdp = extract_sdp(message)
-            headers = reinvite_timer_headers(record, self.recipient.is_caller)
+            headers = session_timer_headers_for_reinvite(record, self.recipient.is_caller)
             worker = self.transfer.worker
             if self.connected_line_header and should_send_connected_line_updates(
                 worker, record, leg, self.recipient.is_caller
@@ -138,7 +138,7 @@ class Reinvite(TimerOwner):
             return 0
         return (
             allocated_cseq[0]
-            if self.transfer.set_stored_fields(
+            if self.transfer.set_transfer_state_fields(
                 **{self.cseq_field_in_transfer_state: allocated_cseq[0]}
             )
             else 0
@@ -153,7 +153,9 @@ class Reinvite(TimerOwner):
         # it was resent with credentials
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
-            self.transfer.set_stored_fields(**{self.cseq_field_in_transfer_state: self.cseq})
+            self.transfer.set_transfer_state_fields(
+                **{self.cseq_field_in_transfer_state: self.cseq}
+            )
         awaits_answer = not self.offer and self.received_sdp != b""
         bridged_calls = self.transfer.bridged_calls
         has_new_contact = is_new and update_dialog_from_reinvite_2xx(

@@ -29,7 +29,7 @@ from proxy.features.media.anchoring import (
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
-from proxy.sip.sdp import extract_sdp, with_sdp
+from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
 
 _SDP_ORIGINS_RECORD_FIELD: Final = b"origins"
 MAX_TAG_BYTES: Final = 64  # how much of the callee's tag is used in an entry's name
@@ -240,7 +240,7 @@ def update_sdp_origin_version(
     """
     sdp = extract_sdp(message)
     new_sdp = rewrite_sdp_origin(dialog_tracker, party, sdp)
-    return message if new_sdp == sdp else with_sdp(message, new_sdp)
+    return message if new_sdp == sdp else copy_message_with_sdp(message, new_sdp)
 
 
 def _caller_or_callee_endpoint(dialog: Dialog, is_caller: bool) -> CallPartyReference:

@@ -16,7 +16,7 @@ from proxy.dialog.session_timers import active_session_timers, restart_session_t
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import find_leg_of_party
 from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
-from proxy.features.topology_hiding.session_timers import reinvite_timer_headers
+from proxy.features.topology_hiding.session_timers import session_timer_headers_for_reinvite
 from proxy.features.uac.dialog_requests import DIALOG_GONE_STATUSES, GLARE_RETRY_S, GLARE_STATUSES
 
 if TYPE_CHECKING:
@@ -75,7 +75,9 @@ class SessionRefreshReinvite(Reinvite):
             self.on_sdp(b"", b"")
             return
         arguments = "INVITE", self.cseq, self.on_final_status
-        content = HeadersAndBody(reinvite_timer_headers(party.record, to_caller), self.offer)
+        content = HeadersAndBody(
+            session_timer_headers_for_reinvite(party.record, to_caller), self.offer
+        )
         self.transfer.in_dialog_sender.send_in_dialog_request(
             party.record, party.leg, to_caller, *arguments, content, None, self.on_response
         )

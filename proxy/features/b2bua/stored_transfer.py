@@ -73,7 +73,7 @@ class PersistentTransfer(TimerOwner):
             and dialog.modify_record(edit)
         )
 
-    def set_stored_fields(self, **values: bytes | int) -> bool:
+    def set_transfer_state_fields(self, **values: bytes | int) -> bool:
         """Set the fields given as keyword arguments in the `TransferState` in the dialog record.
 
         Return False if nothing was stored. Without arguments the state is rewritten unchanged,
@@ -117,7 +117,7 @@ class PersistentTransfer(TimerOwner):
         answered_tags = [leg.tag for leg in dialog.record().callees if leg.is_confirmed]
         # a worker crashed before sending the ACK
         if answered_tags and dialog.state == DialogState.CONFIRMED_NA:
-            self.bridged_calls.ack_and_bye(dialog.key, answered_tags[0])
+            self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(dialog.key, answered_tags[0])
         else:
             self.bridged_calls.end_call(dialog.key, EndReason.DOWNSTREAM_BYE)
 

@@ -43,13 +43,13 @@ from proxy.dialog.layout import (
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.features.b2bua.attended_transfer import (
-    inactive_sdp,
-    request_target_offer,
+    ask_transfer_target_for_sdp_offer,
+    copy_sdp_with_streams_inactive,
     restore_consultation_call,
 )
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
-from proxy.features.b2bua.bridging import bridge_dialog_records
+from proxy.features.b2bua.bridging import mark_transferee_and_target_as_bridged
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.local_leg import release_parking_slot
@@ -59,7 +59,7 @@ from proxy.features.b2bua.offer_answer import (
     ReinviteToTransferTarget,
     TransfereeReinvite,
     has_transferee_accepted_target_sdp,
-    is_sdp_compatible,
+    is_new_sdp_usable_without_reinvite,
     on_transferee_offer,
     reusable_sdp_offer,
     update_target_sdp,
@@ -180,7 +180,7 @@ class Transfer(TransferorDialog):
     def reject_late_2xx(self, response: Message, invite: Message | None) -> AckRequest | None:
         """Send ACK and BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
         is_offer = invite is None or not extract_sdp(invite)
-        answer = inactive_sdp(extract_sdp(response)) if is_offer else b""
+        answer = copy_sdp_with_streams_inactive(extract_sdp(response)) if is_offer else b""
         return self._ack_and_bye(
             dialog_key(response.call_id, response.from_tag), response.to_tag, answer
         )
@@ -188,7 +188,9 @@ class Transfer(TransferorDialog):
     def _hang_up_target(self, transfer_state: TransferState, tag: bytes) -> None:
         """Send ACK and BYE to the transfer target."""
         answer = (
-            b"" if transfer_state.sdp_offered_to_target else inactive_sdp(transfer_state.target_sdp)
+            b""
+            if transfer_state.sdp_offered_to_target
+            else copy_sdp_with_streams_inactive(transfer_state.target_sdp)
         )
         self.ack_request = self._ack_and_bye(transfer_state.target_call_key, tag, answer)
 
@@ -197,7 +199,9 @@ class Transfer(TransferorDialog):
         end = CallPartyReference(key, b"", tag, False)
         if end in self.late_2xx_acks:
             self.late_2xx_acks[end].send()
-        elif (ack := self.bridged_calls.ack_and_bye(key, tag, sdp_answer)) is not None:
+        elif (
+            ack := self.bridged_calls.send_ack_and_bye_for_unwanted_2xx(key, tag, sdp_answer)
+        ) is not None:
             self.late_2xx_acks[end] = ack
         return self.late_2xx_acks.get(end)
 
@@ -246,7 +250,7 @@ class Transfer(TransferorDialog):
             connected_line = connected_line_header(
                 self.bridged_calls.dialog_tracker, transferee, transfer_state.refer_request
             )
-            if not request_target_offer(
+            if not ask_transfer_target_for_sdp_offer(
                 self.bridged_calls, self.dialog_key, transfer_state, offer, connected_line
             ):
                 self.fail(b"481 Call/Transaction Does Not Exist")
@@ -277,12 +281,12 @@ class Transfer(TransferorDialog):
             self.start_bridging(transfer_state.target_ack_cseq, b"")
         elif transfer_state.sdp_offered_to_target and transfer_state.needs_transferee_offer:
             self.request_transferee_offer(partial(on_transferee_offer, self))
-        elif transfer_state.sdp_offered_to_target and self.answer_pending_offer(
+        elif transfer_state.sdp_offered_to_target and self.send_ack_with_sdp_answer(
             transfer_state.target_sdp,
             partial(self.start_bridging, transfer_state.target_ack_cseq, b""),
         ):
             return  # the target's SDP answered the transferee's open offer
-        elif not self.answer_pending_offer(b"", self._reinvite_transferee):
+        elif not self.send_ack_with_sdp_answer(b"", self._reinvite_transferee):
             TransfereeReinvite(self, transferee, transfer_state).send_reinvite()
 
     def request_transferee_offer(self, on_sdp: SdpCallback) -> None:
@@ -305,7 +309,7 @@ class Transfer(TransferorDialog):
             return
         if transfer_state.interim_answer_sdp:
             # the previous offer has been answered
-            self.set_stored_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
+            self.set_transfer_state_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
         self.offerless_reinvite_to_transferee = OfferlessReinviteToTransferee(
             self, find_transferee(dialog, transfer_state), on_sdp
         )
@@ -316,7 +320,7 @@ class Transfer(TransferorDialog):
             self.offerless_reinvite_to_transferee.connected_line_header = connected_line
         self.offerless_reinvite_to_transferee.send_reinvite()
 
-    def answer_pending_offer(self, sdp_answer: bytes, on_done: Callable[[], None]) -> bool:
+    def send_ack_with_sdp_answer(self, sdp_answer: bytes, on_done: Callable[[], None]) -> bool:
         """Send an ACK with the answer to the transferee's unanswered SDP offer.
 
         If `sdp_answer` is empty, the transferee is put on hold. Return False if no offer is waiting
@@ -349,7 +353,7 @@ class Transfer(TransferorDialog):
         return (
             transfer_state is not None
             and transfer_state.step == STEP_CALLING_TARGET
-            and self.answer_pending_offer(b"", on_done)
+            and self.send_ack_with_sdp_answer(b"", on_done)
         )
 
     def start_offer_timer(self, seconds: float = SDP_ANSWER_TIMEOUT_S) -> None:
@@ -396,7 +400,9 @@ class Transfer(TransferorDialog):
             find_transferee(dialog, transfer_state).dialog_key
         )
         if party is None or transferee_call is None or not party.dialog.is_live:
-            self.set_stored_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
+            self.set_transfer_state_fields(
+                moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
+            )
             self.abort_after_target_answered(b"487 Request Terminated")
             return
         target_call, record, leg = party
@@ -405,7 +411,7 @@ class Transfer(TransferorDialog):
 
         def on_transferee_sdp(message: Message) -> None:
             sdp = extract_sdp(message)
-            if not transfer_state.needs_transferee_offer and is_sdp_compatible(
+            if not transfer_state.needs_transferee_offer and is_new_sdp_usable_without_reinvite(
                 sdp, transfer_state.sdp_offered_to_target, transfer_state.target_sdp
             ):
                 self.start_bridging(transfer_state.target_ack_cseq, b"")
@@ -481,7 +487,9 @@ class Transfer(TransferorDialog):
             self.target_to_tag = state.target_call_callee_tag
             self.abort_after_target_answered(b"487 Request Terminated")
             return
-        if bridge_dialog_records(self, dialog, state, transferee, transferee_call, target_call):
+        if mark_transferee_and_target_as_bridged(
+            self, dialog, state, transferee, transferee_call, target_call
+        ):
             self.worker.counters.add(CALL_TRANSFERS_COMPLETED, 1)
         if state.is_attended:
             self.bridged_calls.notify_owning_worker(state.target_call_key)
@@ -531,7 +539,9 @@ class Transfer(TransferorDialog):
         parking_state = read_parking_state(dialog.encoded_record)
         close_once = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
-        if parking_state is not None and transfer_state.is_caller_replaced(self.dialog_key):
+        if parking_state is not None and transfer_state.has_replaced_consultation_caller(
+            self.dialog_key
+        ):
             self.worker.transaction_layer.timers.start(
                 self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, close_once, 0
             )
@@ -549,7 +559,9 @@ class Transfer(TransferorDialog):
         """Fail a transfer whose target has already answered, and release the target."""
         _, transfer_state = self.load_dialog_and_state()
         if transfer_state is not None and transfer_state.step == STEP_REINVITING_TARGET:
-            self.set_stored_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
+            self.set_transfer_state_fields(
+                moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq
+            )
         if transfer_state is not None and transfer_state.is_attended:
             restore_consultation_call(self.bridged_calls, transfer_state, status)
         elif transfer_state is not None and self.target_to_tag:
@@ -623,7 +635,10 @@ class Transfer(TransferorDialog):
             self.clean_up_after_failure
         ):
             return
-        if self.answer_pending_offer(b"", self.clean_up_after_failure) or self._recall_transferor():
+        if (
+            self.send_ack_with_sdp_answer(b"", self.clean_up_after_failure)
+            or self._recall_transferor()
+        ):
             return
         dialog, transfer_state = self.load_dialog_and_state()
         if (
@@ -664,7 +679,7 @@ class Transfer(TransferorDialog):
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and dialog.is_live:  # no re-INVITE may follow a BYE (§15.1.1)
-            self.set_stored_fields(is_call_ending=1)
+            self.set_transfer_state_fields(is_call_ending=1)
         if transfer_state is not None and transfer_state.is_attended:
             if transfer_state.step in (STEP_AWAITING_TARGET_OFFER, STEP_REINVITING_TRANSFEREE):
                 self.abort_after_target_answered(b"487 Request Terminated")
@@ -689,7 +704,7 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        self.set_stored_fields(
+        self.set_transfer_state_fields(
             internal_start_attempt_count=min(transfer_state.internal_start_attempt_count, 1)
         )
         if text := sdp_for_session_refresh_if_due(

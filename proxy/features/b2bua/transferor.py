@@ -17,7 +17,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_BYE_TO_CALLEE_PENDING, FLAG_BYE_TO_CALLER_PENDING
 from proxy.dialog.local_requests import HeadersAndBody
 from proxy.dialog.states import DialogState, EndReason
-from proxy.features.b2bua.refer import refer_notify_content
+from proxy.features.b2bua.refer import build_refer_notify_headers_and_body
 from proxy.features.b2bua.stored_transfer import PersistentTransfer, find_transferee
 from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag
 from proxy.features.media.music_on_hold import start_music
@@ -65,7 +65,7 @@ class TransferorDialog(PersistentTransfer):
         if not self.update_stored_state(assign_cseq):
             callback.on_final_status(0)
             return
-        headers, body = refer_notify_content(cseqs[1], status, on_done is not None)
+        headers, body = build_refer_notify_headers_and_body(cseqs[1], status, on_done is not None)
         if on_done is not None:
             self.worker.transaction_layer.timers.start(
                 self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, callback, 0
@@ -141,7 +141,7 @@ class TransferorDialog(PersistentTransfer):
         If the transferee is still waiting for the transfer target and no music-on-hold server is
         used, the call's media relay starts to play music to the transferee.
         """
-        self.set_stored_fields(has_transferor_left=1)
+        self.set_transfer_state_fields(has_transferor_left=1)
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return

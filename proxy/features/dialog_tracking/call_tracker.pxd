@@ -3,7 +3,7 @@ cimport cython
 from proxy.features.toll_fraud.protected cimport GatewayAndTrustedAddresses
 from proxy.core.hooks cimport DialogObserver
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.ended_call cimport user_at_host
+from proxy.dialog.ended_call cimport extract_user_at_host
 from proxy.dialog.nat cimport caller_nat_address, sender_nat_address
 from proxy.dialog.record cimport dialog_key, format_dialog_id
 from proxy.dialog.route_set cimport remote_target

@@ -14,7 +14,7 @@ import cython
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.branch import Branch, BranchEventHandler
 from proxy.core.context import WorkerContext
-from proxy.core.cseq import response_with_cseq
+from proxy.core.cseq import copy_response_with_cseq
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import contact_uri_set_by_policy
 from proxy.core.hooks import DialogObserver
@@ -24,7 +24,7 @@ from proxy.core.reject_reasons import record_branch_failure
 from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import user_at_host
+from proxy.dialog.ended_call import extract_user_at_host
 from proxy.dialog.layout import (
     ANSWERED_MS_OFFSET,
     END_REASON_OFFSET,
@@ -90,7 +90,7 @@ from proxy.features.dialog_tracking.stateless_responses import track_stateless_r
 from proxy.features.dialog_tracking.unreplicated import (
     apply_cseq_offset_stored_in_route,
     guess_branches_to_cancel,
-    infer_missed_2xx,
+    mark_answered_if_2xx_was_missed,
     recover_unreplicated_dialog,
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
@@ -252,7 +252,7 @@ class CallTracker(DialogObserver):
         if not contact and not forwarding_state.headers_before_rewrite:
             return
         uris = [
-            parse_name_addr(changes.changed_value(header)).uri
+            parse_name_addr(changes.new_header_value(header)).uri
             if header in forwarding_state.headers_before_rewrite
             else EMPTY_BYTES
             for header in (FROM, TO)
@@ -272,7 +272,7 @@ class CallTracker(DialogObserver):
             if dialog is None and forwarding_state.dialog_id:
                 dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding_state)
             elif dialog is not None and dialog.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
-                infer_missed_2xx(dialog, forwarding_state.message.method)
+                mark_answered_if_2xx_was_missed(dialog, forwarding_state.message.method)
             forwarding_state.dialog = dialog
         return forwarding_state.dialog
 
@@ -347,7 +347,10 @@ class CallTracker(DialogObserver):
         """Return True if another worker or node has taken over the unanswered INVITE that `fork`
         forwards.
         """
-        return self.call_setup_takeover is not None and self.call_setup_takeover.is_taken_over(fork)
+        return (
+            self.call_setup_takeover is not None
+            and self.call_setup_takeover.must_stop_handling_invite(fork)
+        )
 
     def has_peer_node_sent_final_response(self, fork: Any) -> bool:
         """Return True if the INVITE that `fork` forwards has already been answered, rejected or
@@ -668,7 +671,12 @@ class CallTracker(DialogObserver):
         tag = EMPTY_BYTES if message is None else message.to_tag
         phone, now_ms = branch_contact_and_destination(branch), store.wall_ms
         dialog.modify_record(
-            partial(end_early_dialogs_of_callee, tag=tag, phone=phone, now_ms=now_ms)
+            partial(
+                end_early_dialogs_of_callee,
+                to_tag=tag,
+                contact_and_destination=phone,
+                now_ms=now_ms,
+            )
         )
 
     # -- stateless forwarding ---------------------------------------------------------------------
@@ -681,9 +689,9 @@ class CallTracker(DialogObserver):
         dialog = self.find_dialog(forwarding_state)
         if dialog is not None and dialog.callee_leg_offset >= 0:
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE:
-                if self.bridged_calls.consume_ack_or_cancel(forwarding_state, dialog):
+                if self.bridged_calls.absorb_ack_or_cancel_if_uas(forwarding_state, dialog):
                     return False
-                if self.bridged_calls.bridge_ack_or_cancel(forwarding_state, dialog):
+                if self.bridged_calls.rewrite_ack_or_cancel_for_other_leg(forwarding_state, dialog):
                     return True
             translate_in_dialog_request_cseq(forwarding_state, dialog)
         return True
@@ -727,7 +735,7 @@ class CallTracker(DialogObserver):
         if restored is response and response.cseq_method == "INVITE":
             dialog = self.dialog_tracker.get_dialog(dialog_key(response.call_id, response.from_tag))
             if dialog is not None and find_stored_branch(dialog, response.branch) is not None:
-                return response_with_cseq(
+                return copy_response_with_cseq(
                     response, get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET)
                 )
         return restored
@@ -803,7 +811,7 @@ def _caller_identity_dialog_flags(forwarding_state: ForwardingState) -> int:
     `FLAG_CALLER_ANONYMOUS` if From is anonymous, and otherwise 0.
     """
     uri = forwarding_state.message.from_uri
-    if user_at_host(uri) == forwarding_state.authenticated_caller:
+    if extract_user_at_host(uri) == forwarding_state.authenticated_caller:
         return FLAG_CALLER_AUTHENTICATED
     return FLAG_CALLER_ANONYMOUS if is_anonymous_uri(parse_uri(uri)) else 0
 

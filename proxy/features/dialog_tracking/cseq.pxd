@@ -1,12 +1,12 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.cseq_shift cimport original_cseq, forwarded_cseq
+from proxy.dialog.cseq_shift cimport cseq_before_forwarding, translate_cseq_for_forwarding
 from proxy.dialog.record cimport find_leg_offset
 from proxy.shm.packed cimport get_u32, put_u32
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.core.header_changes cimport HeaderChanges
-from proxy.core.cseq cimport response_with_cseq
+from proxy.core.cseq cimport copy_response_with_cseq
 from proxy.core.forwarding cimport ForwardingState
 from proxy.sip.message cimport Message, parse
 

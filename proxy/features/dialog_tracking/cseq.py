@@ -12,13 +12,13 @@ import cython
 
 from proxy.core.cseq import (
     CSEQ_OFFSET_ROUTE_PARAM,
+    copy_response_with_cseq,
     increase_cseq,
     outgoing_cseq,
     read_cseq_offset,
-    response_with_cseq,
 )
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
+from proxy.dialog.cseq_shift import cseq_before_forwarding, translate_cseq_for_forwarding
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.layout import (
     INVITE_CSEQ_OFFSET,
@@ -46,7 +46,7 @@ def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: 
     message = forwarding_state.message
     if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in forwarding_state.flow_tokens:
         _store_cseq_offset_from_route(forwarding_state, dialog)
-    cseq = forwarded_cseq(
+    cseq = translate_cseq_for_forwarding(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
     )
     if cseq == message.cseq or forwarding_state.original_cseq:
@@ -58,7 +58,10 @@ def translate_in_dialog_request_cseq(forwarding_state: ForwardingState, dialog: 
     )
     if message.method in METHODS_REFERRING_TO_OWN_REQUEST:
         map_cseq = partial(
-            forwarded_cseq, dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
+            translate_cseq_for_forwarding,
+            dialog.encoded_record,
+            dialog.callee_leg_offset,
+            not dialog.from_caller,
         )
         for index, value in renumber_cseq_in_rack_and_event(message, map_cseq).items():
             changes.set_line_value(index, value)
@@ -138,7 +141,7 @@ def restore_refer_event_id(forwarding_state: ForwardingState, dialog: Dialog) ->
     for the NOTIFY's sender.
     """
     map_cseq = partial(
-        original_cseq, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller
+        cseq_before_forwarding, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller
     )
     for index, value in renumber_cseq_in_rack_and_event(forwarding_state.message, map_cseq).items():
         forwarding_state.header_changes().set_line_value(index, value)
@@ -151,7 +154,7 @@ def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:
     dialog = tracker.match_dialog(response)
     if dialog is None:
         return response
-    cseq = original_cseq(
+    cseq = cseq_before_forwarding(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
     )
-    return response if cseq == response.cseq else response_with_cseq(response, cseq)
+    return response if cseq == response.cseq else copy_response_with_cseq(response, cseq)

@@ -51,18 +51,19 @@ def mark_legs_lost_in_worker_crash(record: DialogRecord) -> bool:
 
 
 def end_early_dialogs_of_callee(
-    record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms: int
+    record: DialogRecord, to_tag: bytes, contact_and_destination: tuple[bytes, bytes], now_ms: int
 ) -> bool:
     """End the early dialogs of one callee in a dialog record; return True if there were any.
 
-    The callee is identified by its To `tag`, or by `phone`, a pair of Contact and destination
-    address.
+    The callee is identified by `to_tag`, or by `contact_and_destination`, a pair of Contact
+    and destination address.
     """
     early_legs = [leg for leg in record.callees if leg.state == DialogState.EARLY]
     ended_legs = [
         leg
         for leg in early_legs
-        if leg.tag == tag or (normalize_contact(leg.contact), leg.destination) == phone
+        if leg.tag == to_tag
+        or (normalize_contact(leg.contact), leg.destination) == contact_and_destination
     ]
     for leg in ended_legs:
         leg.state = DialogState.DELETED

@@ -11,7 +11,7 @@ from typing import Final
 
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_trusted
+from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_trusted_address
 from proxy.dialog.bridge import CallPartyReference, read_optional_field
 from proxy.dialog.dialog import Dialog
 from proxy.shm.named_values import decode_pairs, encode_pairs
@@ -33,7 +33,7 @@ def store_caller_id_headers(forwarding_state: ForwardingState) -> None:
     if dialog is None:
         return
     changes = forwarding_state.pending_header_changes or HeaderChanges(message)
-    is_source_trusted = is_trusted(forwarding_state.worker, forwarding_state.source)
+    is_source_trusted = is_trusted_address(forwarding_state.worker, forwarding_state.source)
     lines = _privacy_header_if_requested(changes)
     for name in (*IDENTITY_HEADERS, b"Diversion", b"History-Info"):
         untrusted = [] if is_source_trusted or name not in IDENTITY_HEADERS else message.named(name)

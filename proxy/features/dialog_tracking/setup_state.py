@@ -157,11 +157,11 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Any) -> None:
         dialog.queue_optional_field_for_next_write(_FINAL_RESPONSE_EXTENSION_NAME, EMPTY_BYTES)
 
 
-def load_final_response(record: bytes) -> tuple[bytes, Address] | None:
+def read_stored_failure_response(encoded_dialog: bytes) -> tuple[bytes, Address] | None:
     """Return the final response in a failed call's encoded dialog record, and its destination.
     Return None if they are absent or unusable.
     """
-    encoded = read_optional_field_value(record, _FINAL_RESPONSE_EXTENSION_NAME)
+    encoded = read_optional_field_value(encoded_dialog, _FINAL_RESPONSE_EXTENSION_NAME)
     try:
         sockaddr, response = _read_strings(encoded, 0, 2)
         return response, address_from_sockaddr(sockaddr)

@@ -28,7 +28,7 @@ from typing import Final
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
 from proxy.core.fork import Fork
 from proxy.core.proxy_core import ProxyCore
-from proxy.core.proxy_request import make_request
+from proxy.core.proxy_request import make_proxy_request
 from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import read_bridge_state, read_transfer_state
 from proxy.dialog.deferred_messages import (
@@ -64,8 +64,8 @@ from proxy.features.dialog_tracking.ring_timeout import (
 )
 from proxy.features.dialog_tracking.setup_state import (
     CallSetupState,
-    load_final_response,
     load_pending_invite_state,
+    read_stored_failure_response,
     take_call_setup_ownership,
 )
 from proxy.features.dialog_tracking.unreplicated import UnreplicatedDialogFilter
@@ -120,7 +120,7 @@ def resume_stored_request(
         ):
             return  # this server's own INVITE to a transfer target, which the transfer resumes
         calls.take_over_orphaned_invite(message)
-    request = make_request(worker, message, source, listener)
+    request = make_proxy_request(worker, message, source, listener)
     request.is_resumed_after_takeover = True
     request.run(core.policy)
     outcome, remaining_s = request.outcome, max(ring_deadline - worker.wall, MIN_RESPONSE_TIMEOUT_S)
@@ -169,7 +169,7 @@ class CallSetupFailover:
 
     # -- losing calls -----------------------------------------------------------------------------
 
-    def is_taken_over(self, fork: Fork) -> bool:
+    def must_stop_handling_invite(self, fork: Fork) -> bool:
         """Return True if this worker must silently stop handling the unanswered INVITE of `fork`.
 
         That is so if another worker or node has taken the call over or has sent its final response.
@@ -361,7 +361,7 @@ class CallSetupFailover:
         for rows in iter_batches(self.dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH):
             for key, record in rows:
                 if self._is_own_recent_failure(key, record) and (
-                    stored := load_final_response(record)
+                    stored := read_stored_failure_response(record)
                 ):
                     socket = read_dialog_string(record, CALLER_SOCKET_INDEX)
                     if socket in identity.listener_by_socket:
@@ -382,7 +382,7 @@ class CallSetupFailover:
         ):
             return False
         tag = read_dialog_string(record, SHARING_TAG_INDEX)
-        return cluster is None or cluster.is_this_node_responsible(tag, node)
+        return cluster is None or cluster.is_this_node_responsible_for_record(tag, node)
 
     def _is_awaiting_peer_resync(self) -> bool:
         """Return True while this node waits for its peer's changes after a long outage.
@@ -416,14 +416,14 @@ class CallSetupFailover:
                 self.proxy_core.log_internal_error(error)
 
     def take_over_on_response_or_cancel(
-        self, message: Message, data: bytes, source: Address, listener: int
+        self, message: Message, raw_message: bytes, source: Address, listener: int
     ) -> bool:
         """Take over an unanswered call because a response or CANCEL for it matches no transaction
         of this worker.
 
-        The message's raw bytes, `data`, are queued and processed again once the call's transactions
-        have been restored. Return True if the message was queued or dropped, and False if there is
-        no call to take over.
+        The message's raw bytes, `raw_message`, are queued and processed again once the call's
+        transactions have been restored. Return True if the message was queued or dropped, and False
+        if there is no call to take over.
 
         The call is taken over even if this node is not yet marked as active for the call's virtual
         IP (its sharing tag). That mark is set only some time after the address has moved.
@@ -434,7 +434,12 @@ class CallSetupFailover:
         state = None if dialog is None else self._stored_invite_if_still_valid(dialog)
         if dialog is None or state is None or not _belongs_to_stored_invite(message, state):
             is_unknown = dialog is None or state is not None
-            return is_unknown and self.filter_for_unknown_call_messages.must_drop(message, source)
+            return (
+                is_unknown
+                and self.filter_for_unknown_call_messages.should_drop_unmatched_message(
+                    message, source
+                )
+            )
         if (
             self.dialog_store.rules.is_anycast_cluster
             and not message.is_request
@@ -455,7 +460,7 @@ class CallSetupFailover:
         replay = self.invite_replays_by_dialog_key.get(dialog.key)
         if replay is not None:
             replay.defer_until_branches_restored(
-                partial(self.proxy_core.receive, data, source, listener)
+                partial(self.proxy_core.receive, raw_message, source, listener)
             )
         return replay is not None or is_transfer_resumed
 
@@ -544,7 +549,7 @@ class CallSetupFailover:
                 return
             discard_invite_silently(server.transaction_user)
         self.call_tracker.take_over_orphaned_invite(invite)
-        request = make_request(self.worker, invite, state.source, state.listener)
+        request = make_proxy_request(self.worker, invite, state.source, state.listener)
         self.attach_recovery_state_to_invite(
             request, self.call_tracker.dialog_tracker.get_dialog(dialog.key) or dialog
         )
@@ -606,7 +611,7 @@ class CallSetupFailover:
         if cluster is None:
             return node == self.own_node_and_pid[0]
         tag = read_dialog_string(dialog.encoded_record, SHARING_TAG_INDEX)
-        return cluster.is_this_node_responsible(tag, node)
+        return cluster.is_this_node_responsible_for_record(tag, node)
 
 
 def _belongs_to_stored_invite(message: Message, state: CallSetupState) -> bool:

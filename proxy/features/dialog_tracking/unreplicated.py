@@ -73,7 +73,7 @@ class UnreplicatedDialogFilter(Feature):
             self.worker.counters.add(REQUESTS_DROPPED, 1)
             request.dropped = True
 
-    def must_drop(self, message: Message, source: Address) -> bool:
+    def should_drop_unmatched_message(self, message: Message, source: Address) -> bool:
         """Return True if a response must be dropped, because an unreachable cluster peer handles
         its call.
 
@@ -169,7 +169,7 @@ def recover_unreplicated_dialog(
     )
 
 
-def infer_missed_2xx(dialog: Dialog, method: str) -> None:
+def mark_answered_if_2xx_was_missed(dialog: Dialog, request_method: str) -> None:
     """Mark a ringing call as answered because a re-INVITE or REFER has arrived in it.
 
     Such a request shows that the 2xx went through another cluster node. This applies only while the
@@ -177,7 +177,7 @@ def infer_missed_2xx(dialog: Dialog, method: str) -> None:
     the true one.
     """
     store = dialog.store
-    if method not in ("INVITE", "REFER") or store.peer_replication_state() == PEERS_IN_SYNC:
+    if request_method not in ("INVITE", "REFER") or store.peer_replication_state() == PEERS_IN_SYNC:
         return
 
     def mark_answered(record: bytes) -> bytes | None:

@@ -36,7 +36,7 @@ def has_user_affinity(gateway_set: GatewaySet, method: str) -> bool:
     )
 
 
-def sending_user(request: Message) -> bytes:
+def sender_username(request: Message) -> bytes:
     """Return the user name of a request's sender, or empty bytes if there is none. It is taken from
     To in a REGISTER and from From otherwise. For an anonymous sender, P-Preferred-Identity,
     P-Asserted-Identity or Contact is used.
@@ -58,7 +58,7 @@ def sending_user(request: Message) -> bytes:
     return unescape_user(uri.user)
 
 
-class ChallengingGatewayByCallId:
+class GatewayAuthChallengeTracker:
     """A table of which gateway last sent a digest challenge for each Call-ID.
 
     Only the gateway that issued a nonce accepts it, so the caller's authenticated retry must go

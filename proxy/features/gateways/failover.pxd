@@ -11,7 +11,7 @@ from proxy.features.gateways.channels cimport acquire_channel, release_channel
 from proxy.features.gateways.gateway_sets cimport FailoverTimeouts
 from proxy.features.gateways.gateway_sets cimport Gateways as InstalledGateways
 from proxy.features.gateways.results cimport record_gateway_result
-from proxy.features.gateways.trunk_auth cimport TrunkAuthentication, is_challenged
+from proxy.features.gateways.trunk_auth cimport TrunkAuthentication, can_retry_with_credentials
 from proxy.gateways.selection cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.gateways.health cimport postpone_next_probe_call

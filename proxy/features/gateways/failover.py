@@ -21,7 +21,7 @@ from proxy.core.policy_usage import MAX_RECORDED_MISSING_AWAITS, RECORDED_MISSIN
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.rejection_sources import REJECTED_NO_GATEWAY
-from proxy.features.gateways.affinity import has_user_affinity, sending_user
+from proxy.features.gateways.affinity import has_user_affinity, sender_username
 from proxy.features.gateways.channels import (
     acquire_channel,
     is_channel_free,
@@ -32,7 +32,7 @@ from proxy.features.gateways.gateway_sets import Gateways, find_routes, find_sou
 from proxy.features.gateways.results import record_gateway_result
 from proxy.features.gateways.trunk_auth import (
     TrunkAuthentication,
-    is_challenged,
+    can_retry_with_credentials,
     on_credentials_rejected,
 )
 from proxy.features.toll_fraud.protected import canonical_uri_host
@@ -432,11 +432,11 @@ class GatewayFailover:
             return self.try_next_gateway() if outcome.status >= 300 else None
         target = self.tried_targets[-1]
         branch = _decisive_branch_for_gateway(fork, target)
-        is_rejected = is_challenged(gateway, branch)
+        is_rejected = can_retry_with_credentials(gateway, branch)
         if is_rejected and self._prepare_credentials(gateway, target, branch):
             return self._send(target)
         if self.trunk_auth is not None:
-            self.trunk_auth.restore_cseq()
+            self.trunk_auth.restore_original_cseq()
         if not self.has_failed_on_previous_worker:
             record_gateway_result(self.request, self.gateways, gateway, branch, self.started_at)
         if is_rejected:
@@ -500,7 +500,7 @@ def _default_hash_key(request: ProxyRequest, gateway_set: GatewaySet) -> bytes |
         return None
     if request.method != "REGISTER" and find_source_gateway(request) is not None:
         return None  # a trunk may send all its calls with one From
-    return sending_user(request.message) or None
+    return sender_username(request.message) or None
 
 
 async def _relay_in_dialog(

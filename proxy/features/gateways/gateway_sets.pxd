@@ -3,7 +3,7 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.features.gateways.affinity cimport ChallengingGatewayByCallId
+from proxy.features.gateways.affinity cimport GatewayAuthChallengeTracker
 from proxy.gateways.selection cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.gateways.sources cimport GatewaysBySourceAddress
@@ -21,7 +21,7 @@ cdef class Gateways(Feature):
     cdef public dict sets, timeouts_by_set_name, active_call_estimates
     cdef public GatewayTable state_table
     cdef public object random_float_function, dynamic_router, configured_host_names
-    cdef public ChallengingGatewayByCallId digest_retry_affinity
+    cdef public GatewayAuthChallengeTracker digest_retry_affinity
     cdef public GatewaysBySourceAddress index_by_source_address
     cdef dict _by_name, _subsets_by_lb_resource
     @cython.locals(gateway_set=GatewaySet)

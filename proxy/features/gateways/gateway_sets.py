@@ -10,7 +10,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import FeatureRegistry
-from proxy.features.gateways.affinity import ChallengingGatewayByCallId
+from proxy.features.gateways.affinity import GatewayAuthChallengeTracker
 from proxy.features.gateways.channels import active_call_count
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, canonical_uri_host
@@ -77,7 +77,7 @@ class Gateways(Feature):
         self.index_by_source_address = GatewaysBySourceAddress(
             member for group in sets.values() for member in group.members
         )
-        self.digest_retry_affinity = ChallengingGatewayByCallId()
+        self.digest_retry_affinity = GatewayAuthChallengeTracker()
         uris = {member.uri for group in sets.values() for member in group.members}
         # as configured, before any DNS lookup
         self.configured_host_names = frozenset(map(canonical_uri_host, uris))

@@ -219,18 +219,18 @@ class TrunkRegistration:
             return
         self._store_state(STATE_REGISTERED, self.worker.wall + seconds)
 
-    def on_failure(self, state: int, status: int) -> None:
+    def on_failure(self, new_registration_state: int, sip_status: int) -> None:
         """Record and log a failed registration.
 
-        `state` is the registration state to store, and `status` is the SIP status to log. The retry
-        is not scheduled here, but by the `timekeeper` process.
+        `new_registration_state` is the registration state to store, and `sip_status` is the SIP
+        status to log. The retry is not scheduled here, but by the `timekeeper` process.
         """
-        self._store_state(state)
+        self._store_state(new_registration_state)
         if should_log_nth_error(self.timekeeper_request.attempt_number):
             self.worker.log.warning(
                 "registration at gateway failed",
                 gateway=self.gateway.name,
-                status=status,
+                status=sip_status,
                 times=self.timekeeper_request.attempt_number,
             )
 

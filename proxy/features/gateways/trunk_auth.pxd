@@ -7,7 +7,7 @@ from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 
 @cython.locals(has_credentials=bint)
-cpdef bint is_challenged(Gateway gateway, Branch branch) except -1
+cpdef bint can_retry_with_credentials(Gateway gateway, Branch branch) except -1
 
 @cython.final
 cdef class TrunkAuthentication:
@@ -18,4 +18,4 @@ cdef class TrunkAuthentication:
     cdef bytes credentials
     @cython.locals(forwarding=ForwardingState, message=Message, response=Message)
     cpdef bint prepare_retry(self, Branch branch) except -1
-    cpdef restore_cseq(self)
+    cpdef restore_original_cseq(self)

@@ -36,7 +36,7 @@ from proxy.sip.address import Address
 from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 
 
-def is_challenged(gateway: Gateway, branch: Branch) -> bool:
+def can_retry_with_credentials(gateway: Gateway, branch: Branch) -> bool:
     """Return True if a branch ended with a challenge and its gateway has credentials."""
     has_credentials = len(gateway.username) > 0
     return (
@@ -84,7 +84,7 @@ class TrunkAuthentication:
             increase_cseq(forwarding, cseq - message.cseq)
         return True
 
-    def restore_cseq(self) -> None:
+    def restore_original_cseq(self) -> None:
         """Restore the request's original CSeq, so that it can be sent to another gateway."""
         if self.forwarding.original_cseq:
             increase_cseq(self.forwarding, 0)
@@ -124,7 +124,7 @@ class _InDialogAuthRetry(ForkResultHandler):
         """
         branch = fork.branches[-1]
         credentials = self.trunk_auth
-        if is_challenged(credentials.gateway, branch):
+        if can_retry_with_credentials(credentials.gateway, branch):
             if fork.cancelled:
                 replace_response_with_503(branch)
             elif credentials.prepare_retry(branch):

@@ -17,7 +17,7 @@ cdef class PolicySqlClient:
 
 cpdef object to_sql_result(object result)
 @cython.locals(fields=list)
-cpdef list encode_sql_query(object statement, dict values, object seconds, bint is_query=*)
+cpdef list encode_sql_query(object statement, dict values, object timeout_s, bint is_read_only=*)
 cdef bytes _encode_value(object value)
 @cython.locals(values=dict, offset=Py_ssize_t)
 cpdef tuple decode_sql_query(list fields)

@@ -196,14 +196,17 @@ def encode_sql_write(
 
 
 def encode_sql_query(
-    statement: str, values: dict[str, SqlParameterValue], seconds: float, is_query: bool = True
+    statement: str,
+    values: dict[str, SqlParameterValue],
+    timeout_s: float,
+    is_read_only: bool = True,
 ) -> FieldValues:
     """Validate a policy's SQL statement and encode it for the storage process, which runs it.
 
-    `values` fills the placeholders, and `seconds` is the timeout. The statement must be a read if
-    `is_query` is True, and otherwise a write. Raise ValueError if any of these is invalid.
+    `values` fills the placeholders, and `timeout_s` is the timeout. The statement must be a read if
+    `is_read_only` is True, and otherwise a write. Raise ValueError if any of these is invalid.
     """
-    if not 0 < seconds <= SQL_TIMEOUT_SECONDS:
+    if not 0 < timeout_s <= SQL_TIMEOUT_SECONDS:
         raise ValueError(
             f"the query timeout must be positive and at most {SQL_TIMEOUT_SECONDS} seconds"
         )
@@ -212,7 +215,7 @@ def encode_sql_query(
             f"a query is limited to {MAX_SQL_STATEMENT_BYTES} "
             f"characters and {MAX_SQL_PARAMS} values"
         )
-    placeholders = _validate_statement(statement, is_query)
+    placeholders = _validate_statement(statement, is_read_only)
     if values.keys() != placeholders:
         # Released policies had to pass a dummy value for the type name of each cast.
         parameter_names = placeholders | (values.keys() & _TYPE_CAST_PATTERN.findall(statement))
@@ -221,7 +224,7 @@ def encode_sql_query(
             raise ValueError(
                 f"the query's placeholders and the given values do not match: {mismatched}"
             )
-    fields: FieldValues = [b"%d" % round(seconds * 1_000), statement.encode()]
+    fields: FieldValues = [b"%d" % round(timeout_s * 1_000), statement.encode()]
     for name, value in values.items():
         fields.append(name.encode())
         fields.append(_encode_value(value))

@@ -3,7 +3,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.fields cimport copy_with_optional_field, read_optional_field_value
 from proxy.dialog.tracker cimport DialogTracker
-from proxy.features.media.profiles cimport media_profile_options
+from proxy.features.media.profiles cimport rtpengine_options_for_media_profile
 from proxy.features.media.quality cimport parse_media_relay_quality_stats
 from proxy.features.media.relays cimport MediaRelayClient
 from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
@@ -11,7 +11,7 @@ from proxy.gateways.selection cimport GatewaySelector
 from proxy.shm.packed cimport get_u32, get_u64, mutable_copy, put_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
-from proxy.sip.sdp cimport extract_sdp, with_sdp
+from proxy.sip.sdp cimport extract_sdp, copy_message_with_sdp
 
 cdef bytes SESSION_FIELD
 cdef int ANSWERED_MS_OFFSET, FLAGS_OFFSET, UDP
@@ -80,6 +80,6 @@ cpdef MediaSession load_media_session(Dialog dialog)
 cdef _store_media_session(Dialog dialog, MediaSession session)
 @cython.locals(draft=bytearray)
 cpdef bytearray _copy_with_media_session(bytes session, bytes record)
-cpdef bytes copy_record_with_quality_stats(dict new_stats, bytes record)
+cpdef bytes copy_dialog_with_call_quality(dict new_stats, bytes encoded_dialog)
 @cython.locals(draft=bytearray)
 cpdef bytearray _copy_without_media_session(dict new_stats, bytes record)

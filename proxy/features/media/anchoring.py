@@ -28,7 +28,7 @@ from proxy.features.media.profiles import (
     ENDPOINT_LEARNING_OFF_OPTION,
     callee_codec_options,
     caller_codec_options,
-    media_profile_options,
+    rtpengine_options_for_media_profile,
     uses_sdes,
 )
 from proxy.features.media.quality import (
@@ -43,7 +43,7 @@ from proxy.gateways.selection import GatewaySelector
 from proxy.limits.counters import CALLS_WITH_ONE_WAY_AUDIO, SDPS_FAILED_ON_ALL_MEDIA_RELAYS
 from proxy.sip.address import Address
 from proxy.sip.message import Message
-from proxy.sip.sdp import extract_sdp, with_sdp
+from proxy.sip.sdp import copy_message_with_sdp, extract_sdp
 
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, get_u64, mutable_copy, put_u32
@@ -113,7 +113,7 @@ class MediaAnchor:
             return self._on_message_without_sdp(current_dialog, session, message)
         cached = session.cached_sdp_answer(message, text)
         if cached:
-            callback(with_sdp(message, cached))
+            callback(copy_message_with_sdp(message, cached))
         else:
             rewrite = PendingSdpRewrite(
                 self, current_dialog, message, text, callback, destination, branch, is_exact
@@ -218,7 +218,7 @@ class MediaAnchor:
             self.relay_client.deletes_for_down_relays.append((relay_name, session_id))
         elif current_dialog is not None:
             stats = parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog))
-            current_dialog.edit_encoded_record(partial(copy_record_with_quality_stats, stats))
+            current_dialog.edit_encoded_record(partial(copy_dialog_with_call_quality, stats))
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
@@ -374,7 +374,9 @@ class PendingSdpRewrite:
         # A party that uses SRTP must keep it, even if the other party is a browser.
         receiver = session.sdp_by_tag.get(receiver_tag)
         keeps_srtp = receiver is not None and uses_sdes(receiver.received_sdp)
-        command = dict(media_profile_options(profile, transport, b"" if keeps_srtp else self.sdp))
+        command = dict(
+            rtpengine_options_for_media_profile(profile, transport, b"" if keeps_srtp else self.sdp)
+        )
         if self.disables_endpoint_learning:
             command.update(ENDPOINT_LEARNING_OFF_OPTION)
         if session.carries_sdp_answer(self.message):
@@ -425,7 +427,7 @@ class PendingSdpRewrite:
             elif self._retry_or_fail_over(session, ng_response):
                 return
         if rewritten_sdp:
-            self.callback(with_sdp(self.message, rewritten_sdp))
+            self.callback(copy_message_with_sdp(self.message, rewritten_sdp))
         else:
             self._fail()
 
@@ -576,16 +578,16 @@ def _copy_with_media_session(session: bytes, record: bytes) -> bytearray:
     return draft
 
 
-def copy_record_with_quality_stats(new_stats: CallQualityStatsDict, record: bytes) -> bytes:
+def copy_dialog_with_call_quality(new_stats: CallQualityStatsDict, encoded_dialog: bytes) -> bytes:
     """Return a copy of a dialog record with a media relay's call quality statistics added.
 
     Nothing is added if the record's statistics are already final.
     """
-    if not new_stats or get_u32(record, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:
-        return record
-    stored = read_optional_field_value(record, _DIALOG_FIELD_FOR_CALL_QUALITY)
+    if not new_stats or get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED:
+        return encoded_dialog
+    stored = read_optional_field_value(encoded_dialog, _DIALOG_FIELD_FOR_CALL_QUALITY)
     merged = merge_quality_stats(stored, add_packet_counts_of_previous_relays(stored, new_stats))
-    return copy_with_optional_field(record, _DIALOG_FIELD_FOR_CALL_QUALITY, merged)
+    return copy_with_optional_field(encoded_dialog, _DIALOG_FIELD_FOR_CALL_QUALITY, merged)
 
 
 def _copy_without_media_session(new_stats: CallQualityStatsDict, record: bytes) -> bytearray:

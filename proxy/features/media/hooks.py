@@ -57,10 +57,10 @@ class MediaHooks(Feature):
         )
 
 
-def install_media(worker: WorkerContext, media: MediaAnchor | None) -> None:
-    """Enable media anchoring in a worker with the `MediaAnchor` `media`, or disable it if `media`
-    is None.
+def install_media_anchoring(worker: WorkerContext, media_anchor: MediaAnchor | None) -> None:
+    """Enable media anchoring in a worker with the `MediaAnchor` `media_anchor`, or disable it if
+    `media_anchor` is None.
     """
-    worker.features[MediaAnchor] = media
-    is_needed = media is not None or worker.dialog_tracker is not None
+    worker.features[MediaAnchor] = media_anchor
+    is_needed = media_anchor is not None or worker.dialog_tracker is not None
     worker.features[MediaHooks] = MediaHooks(worker) if is_needed else None

@@ -1,4 +1,4 @@
 cdef int WS, WSS
 
 cpdef bint is_websocket(int transport) except -1
-cpdef dict media_profile_options(str profile, int transport, bytes sdp)
+cpdef dict rtpengine_options_for_media_profile(str profile, int sip_transport, bytes sdp)

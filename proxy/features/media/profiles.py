@@ -71,13 +71,15 @@ def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeVal
     return {} if is_supported else {"codec": {"transcode": offered[:1]}}
 
 
-def media_profile_options(profile: str, transport: int, sdp: bytes) -> dict[str, BencodeValue]:
+def rtpengine_options_for_media_profile(
+    profile: str, sip_transport: int, sdp: bytes
+) -> dict[str, BencodeValue]:
     """Return the rtpengine options that adapt an SDP to its receiver: RTP, SRTP or WebRTC.
 
     The receiver's media `profile` decides, or else its SIP transport. Only browsers use SIP over
     WebSocket, and only they need the WebRTC options.
     """
-    if not profile and is_websocket(transport):
+    if not profile and is_websocket(sip_transport):
         profile = _WEBRTC_PROFILE
     elif not profile and b"RTP/SAVPF" in sdp and not uses_sdes(sdp):
         profile = "rtp"

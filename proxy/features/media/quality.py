@@ -66,12 +66,12 @@ def _rtcp_averages(report: Any) -> CallQualityStatsDict:
 
 
 def add_packet_counts_of_previous_relays(
-    stored_json: bytes, new_stats: CallQualityStatsDict
+    previous_stats_json: bytes, new_stats: CallQualityStatsDict
 ) -> CallQualityStatsDict:
     """Return a media relay's call statistics `new_stats`, increased by the packet counts of the
     relays that the call used before.
     """
-    earlier = decode_quality_stats(stored_json)
+    earlier = decode_quality_stats(previous_stats_json)
     return {
         party: {**stats, "packets": stats["packets"] + earlier.get(party, {}).get("packets", 0)}
         for party, stats in new_stats.items()

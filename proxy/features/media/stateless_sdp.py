@@ -54,7 +54,7 @@ def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | Non
     call_tracker = worker.features.get(CallTracker)
     if call_tracker is None or call_tracker.bridged_calls is None or dialog.callee_leg_offset < 0:
         return worker.features.get(MediaAnchor)
-    handler: MediaAnchor | None = call_tracker.bridged_calls.sdp_rewriter_for(
+    handler: MediaAnchor | None = call_tracker.bridged_calls.sdp_rewriter_for_dialog(
         dialog, call_tracker.stores_sdp
     )
     return handler

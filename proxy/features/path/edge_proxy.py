@@ -27,7 +27,7 @@ from proxy.core.branch import STATUS_FLOW_FAILED
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
-from proxy.core.signing.flow_token import flow_token, nat_address_from_flow_tokens
+from proxy.core.signing.flow_token import build_flow_token, nat_address_from_flow_tokens
 from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
 from proxy.features.path.granted_bindings import (
@@ -74,7 +74,7 @@ def add_path(forwarding_state: ForwardingState) -> None:
     for contact in parse_contacts(message.headers(CONTACT)):
         if contact.uri:
             params.append(
-                flow_token(
+                build_flow_token(
                     signer,
                     _FLOW_TOKEN_PATH_PARAM,
                     _PATH_TOKEN_ENCRYPTION_CONTEXT,

@@ -29,7 +29,7 @@ from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.features.topology_hiding.b2bua_tags import encrypt_dialog_ids_in_header
-from proxy.features.uac.dialog_requests import find_initial_invites
+from proxy.features.uac.dialog_requests import find_initial_invites_of_dialog
 from proxy.registrar.layout import TARGET_FROM_3XX_OR_REFER_FLAG
 from proxy.registrar.lookup import Target
 from proxy.shm.table import SharedHashTable
@@ -211,7 +211,7 @@ def add_pickup_branch(worker: WorkerContext, encoded_pickup_request: bytes) -> N
         target = make_target_behind_nat(contact, nat_address, socket)
         target.uri_source_flags = 0 if nat_address else TARGET_FROM_3XX_OR_REFER_FLAG
     target.headers = replaces_headers
-    for invite in find_initial_invites(worker, key):
+    for invite in find_initial_invites_of_dialog(worker, key):
         fork = invite.fork
         if fork is not None and fork.open_branch_count and not fork.cancelled:
             fork.forward_to_target(target, worker.now)

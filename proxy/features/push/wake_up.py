@@ -29,7 +29,7 @@ from proxy.features.lookups.http_lookup import (
     HttpLookupClient,
     HttpResult,
 )
-from proxy.features.stored_requests.request_store import RequestStore, stored_request_key
+from proxy.features.stored_requests.request_store import RequestStore, make_stored_request_key
 from proxy.limits import counters as counter_ids
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.lookup import Target, lookup
@@ -99,7 +99,7 @@ class BranchAwaitingPush(TimerOwner):
             )
             # restart the timer first, because the poll may raise
             self.notifier.worker.transaction_layer.timers.start(now, interval, self, 0)
-            if not self.notifier.poll_registration(self, now):
+            if not self.notifier.poll_for_reregistration_after_push(self, now):
                 self.is_done_waiting = True
 
     def resume(self, operation: AsyncOperation) -> None:
@@ -172,7 +172,7 @@ class PushNotifier(Feature):
         """
         forwarding, now_s = cast("Fork", waiting_branch.branch.fork).forwarding, self.worker.wall
         push = self.worker.registrar.rules.push
-        key = stored_request_key(waiting_branch.request, waiting_branch.push_contact.token)
+        key = make_stored_request_key(waiting_branch.request, waiting_branch.push_contact.token)
         # stored by a crashed worker, which already sent the push
         stored_expiry = self.request_store.stored_request_expiry(key)
         expires_at = stored_expiry or now_s + int(push.wait_for_register_s if push else 0)
@@ -237,7 +237,9 @@ class PushNotifier(Feature):
 
     # -- waiting for phones ------------------------------------------------------------------
 
-    def poll_registration(self, waiting_branch: BranchAwaitingPush, now: float) -> bool:
+    def poll_for_reregistration_after_push(
+        self, waiting_branch: BranchAwaitingPush, now: float
+    ) -> bool:
         """Check whether the phone of a branch that waits for a push has re-registered.
 
         Return True if the branch has to keep waiting.
@@ -361,7 +363,8 @@ class PushNotifier(Feature):
         """Delete the copy of a request that was stored for crash recovery while it waited for a
         push.
 
-        Always return False ("stop waiting"), so that `poll_registration` can return the result.
+        Always return False ("stop waiting"), so that `poll_for_reregistration_after_push` can
+        return the result.
         """
         if waiting_branch.stored_request_key:
             self.request_store.remove(waiting_branch.stored_request_key)
@@ -371,7 +374,7 @@ class PushNotifier(Feature):
 def caller_id_for_push_notification(forwarding_state: ForwardingState) -> dict[str, str]:
     """Return the caller's URI and display name for a push; empty if they are withheld."""
     message, changes = forwarding_state.message, forwarding_state.pending_header_changes
-    changed_from = changes.changed_value(FROM) if changes is not None else b""
+    changed_from = changes.new_header_value(FROM) if changes is not None else b""
     address = parse_name_addr(changed_from or message.value(message.first_header_index(FROM)))
     if asks_for_identity_privacy(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
         return {"caller": "", "name": ""}

@@ -70,7 +70,7 @@ async def _route_redirected(
     changes = forwarding.pending_header_changes
     message = _message_before_media_relay(request)
     # a copy of the current header changes
-    changes = None if changes is None else changes.copy_without(())
+    changes = None if changes is None else changes.copy_with_headers_removed(())
     referred_uri, forwarding.uri_from_3xx_or_refer = forwarding.uri_from_3xx_or_refer, new_uri
     request.forwarded_by = user_for_aor(request.worker, owner)
     _record_forwarding_user(request, owner)
@@ -97,8 +97,8 @@ async def _route_redirected(
         forwarding.pending_header_changes, forwarding.message = changes, message
         # Rewritten headers stay in `originals`, because late responses still carry them.
         for header, value in [*forwarding.headers_before_rewrite.items()]:
-            forwarding.rewrite_dialog_header(
-                header, forwarding.header_changes().changed_value(header) or value
+            forwarding.rewrite_from_to_or_call_id(
+                header, forwarding.header_changes().new_header_value(header) or value
             )
     return final_outcome
 

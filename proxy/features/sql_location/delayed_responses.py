@@ -101,7 +101,10 @@ class DelayedRegisterResponses(Feature):
         else:
             position = self.table_change_ring.head_position
             version = _newest_binding_version(request, result, table)
-        if self.table_change_ring.processed_position(self.storage_process_reader_index) >= position:
+        if (
+            self.table_change_ring.position_processed_by_reader(self.storage_process_reader_index)
+            >= position
+        ):
             return self.rejected_writes.reload_if_changed() and self._reject_if_not_stored(
                 request, result, position, version
             )
@@ -114,11 +117,11 @@ class DelayedRegisterResponses(Feature):
         self.queue.append((position, now + self.max_wait_s, request, result, version))
         return True
 
-    def send_responses_once_stored(self, data: bytes = b"") -> None:
+    def send_responses_for_stored_bindings(self, data: bytes = b"") -> None:
         """Send the delayed responses to all REGISTERs whose binding changes have now reached the
         database. `data` is ignored; it exists only so that this method can be used as a callback.
         """
-        stored_position = self.table_change_ring.processed_position(
+        stored_position = self.table_change_ring.position_processed_by_reader(
             self.storage_process_reader_index
         )
         # read after `stored_position`, so it has all rejections up to there
@@ -136,7 +139,7 @@ class DelayedRegisterResponses(Feature):
         queue = self.queue
         if not queue or queue[0][1] > now:
             return
-        self.send_responses_once_stored()
+        self.send_responses_for_stored_bindings()
         while queue and queue[0][1] <= now:
             self.counters.add(DATABASE_WAIT_TIMEOUTS, 1)
             self._reply_503(queue.popleft()[2])

@@ -85,7 +85,7 @@ def calling_number(forwarding_state: ForwardingState) -> str:
     new_value = (
         b""
         if forwarding_state.pending_header_changes is None
-        else forwarding_state.pending_header_changes.changed_value(FROM)
+        else forwarding_state.pending_header_changes.new_header_value(FROM)
     )
     return (
         number_in_name_addr(new_value)
@@ -107,7 +107,7 @@ def called_number(forwarding_state: ForwardingState) -> str:
     new_value = (
         b""
         if forwarding_state.pending_header_changes is None
-        else forwarding_state.pending_header_changes.changed_value(TO)
+        else forwarding_state.pending_header_changes.new_header_value(TO)
     )
     number = (
         number_in_name_addr(new_value)

@@ -24,7 +24,7 @@ from proxy.features.stir_shaken.passport import (
     PassportEncoder,
     parse_identity_headers,
 )
-from proxy.features.stir_shaken.verification import follow_diversions
+from proxy.features.stir_shaken.verification import follow_div_passport_chain
 from proxy.limits.counters import STIR_DIV_PASSPORTS_CREATED, STIR_SIGNED
 from proxy.sip.header_ids import DATE, IDENTITY
 
@@ -92,7 +92,7 @@ class AuthenticationService:
         if any(abs(now - passport.iat) > self._max_passport_age_s for passport in passports):
             return
         diversions = [passport for passport in passports if passport.ppt == PPT_DIV]
-        destinations, _ = follow_diversions(original, diversions)
+        destinations, _ = follow_div_passport_chain(original, diversions)
         if not diversions and number_in_uri(forwarding_state.request_uri) in destinations:
             return
         dialled = number_in_uri(forwarding_state.message.request_uri)

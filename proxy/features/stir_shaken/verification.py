@@ -68,7 +68,7 @@ class VerificationService:
                 raise VerificationError(
                     STATUS_INVALID_IDENTITY_HEADER, "orig is not the calling number"
                 )
-        destinations, unlinked = follow_diversions(original, diversions)
+        destinations, unlinked = follow_div_passport_chain(original, diversions)
         if unlinked:
             detail = "a div PASSporT forwards a number that was not called"
             raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, detail)
@@ -97,8 +97,8 @@ class VerificationService:
         return credential
 
 
-def follow_diversions(
-    original: Passport, diversions: list[Passport]
+def follow_div_passport_chain(
+    original_passport: Passport, div_passports: list[Passport]
 ) -> tuple[list[str], list[Passport]]:
     """Link `div` PASSporTs, in any header order, to the original call (RFC 8946 §4.2).
 
@@ -107,7 +107,7 @@ def follow_diversions(
         last. The second has the `div` PASSporTs that could not be linked, because they
         divert a number that was never called.
     """
-    destinations, unlinked = list(original.dest), list(diversions)
+    destinations, unlinked = list(original_passport.dest), list(div_passports)
     while linked := [item for item in unlinked if item.diverted_number in destinations]:
         # If a call was forwarded back to an earlier number, the older PASSporT comes first.
         earliest = min(linked, key=lambda item: item.iat)

@@ -46,7 +46,7 @@ def set_verstat(forwarding_state: ForwardingState, number: str, verstat: str) ->
     because the result does not apply to that number.
     """
     changes, message = forwarding_state.header_changes(), forwarding_state.message
-    current = changes.changed_value(FROM) or message.value(message.first_header_index(FROM))
+    current = changes.new_header_value(FROM) or message.value(message.first_header_index(FROM))
     sender = current
     if changes.lines_to_insert or changes.line_edits or _may_contain_verstat(message.data):
         sender = _without_verstat(current)
@@ -67,7 +67,7 @@ def set_verstat(forwarding_state: ForwardingState, number: str, verstat: str) ->
     else:
         sender = _with_verstat(sender, verstat)
     if sender != current:
-        forwarding_state.rewrite_dialog_header(FROM, sender)
+        forwarding_state.rewrite_from_to_or_call_id(FROM, sender)
 
 
 def _without_verstat(value: bytes) -> bytes:

@@ -115,7 +115,7 @@ class RequestStore(Feature):
 
         Return the key under which it is stored, or empty bytes if it could not be stored.
         """
-        key = stored_request_key(forwarding_state.message)
+        key = make_stored_request_key(forwarding_state.message)
         return key if self.store(key, forwarding_state, deadline) else b""
 
     def on_ringing_ended(self, invite_key: bytes) -> None:
@@ -240,12 +240,12 @@ class _StoredRequestRemovalTimer(TimerOwner):
 
 
 def _fallback_response_key(row: StoredRequest) -> bytes:
-    return stored_request_key(parse(row.raw_message), b"response")
+    return make_stored_request_key(parse(row.raw_message), b"response")
 
 
-def stored_request_key(request: Message, phone: bytes = b"") -> bytes:
-    """Return the key under which a request is stored for crash recovery. `phone` identifies the
-    phone that the request is waiting for, if any. All workers compute the same key.
+def make_stored_request_key(request: Message, awaited_phone_id: bytes = b"") -> bytes:
+    """Return the key under which a request is stored for crash recovery. `awaited_phone_id`
+    identifies the phone that the request is waiting for, if any. All workers compute the same key.
     """
-    key_parts = (request.branch, request.call_id, request.from_tag, phone)
+    key_parts = (request.branch, request.call_id, request.from_tag, awaited_phone_id)
     return blake2b(b"\0".join(key_parts), digest_size=16).digest()

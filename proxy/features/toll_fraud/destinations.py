@@ -150,7 +150,7 @@ def _uri_has_gateway_host_name(worker: WorkerContext, uri: bytes) -> bool:
     return gateways is not None and canonical_uri_host(uri) in gateways.configured_host_names
 
 
-def address_in_uri(uri: bytes) -> Address | None:
+def parse_ip_address_from_uri(uri: bytes) -> Address | None:
     """Return the IP address in a URI; None if it has a host name or is malformed."""
     try:
         parsed = parse_uri(uri)
@@ -237,7 +237,7 @@ def _is_trusted_host_behind_edge_proxy(
     phone's private Contact address may fall into that network. The other is a second interface of
     the edge proxy in a Path entry.
     """
-    address = address_in_uri(uri)
+    address = parse_ip_address_from_uri(uri)
     if address is None:
         return _uri_has_gateway_host_name(worker, uri)
     if not is_gateway_or_trusted_address(worker, address):
@@ -377,7 +377,7 @@ def is_dialog_record_missing(forwarding_state: ForwardingState) -> bool:
 def is_pstn_number_at_trusted_host(forwarding_state: ForwardingState, target: Target) -> bool:
     """Return True if a request would dial a phone number at a gateway or another trusted host."""
     worker, hop = forwarding_state.worker, forwarding_state.next_hop(target).raw
-    address = address_in_uri(hop)
+    address = parse_ip_address_from_uri(hop)
     if address is None:
         return _uri_has_gateway_host_name(worker, hop) and _dials_new_number(target.uri, b"", b"")
     return is_gateway_or_trusted_address(worker, address) and _dials_number_not_signed_in_route(
@@ -399,7 +399,7 @@ def _is_address_allowed_for_party(
     """
     if party_address == address.hostport_with_uri_params:
         return True
-    seen_address = address_in_uri(b"sip:" + party_address)
+    seen_address = parse_ip_address_from_uri(b"sip:" + party_address)
     if seen_address is None:
         return method not in _CHARGEABLE_METHODS
     host = normalize_host_of_address(seen_address)

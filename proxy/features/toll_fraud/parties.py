@@ -19,9 +19,9 @@ from proxy.errors import BadMessage
 from proxy.features.auth.authentication import Authentication
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.toll_fraud.destinations import (
-    address_in_uri,
     hosts_traversed_by_register,
     is_gateway_or_trusted_address,
+    parse_ip_address_from_uri,
 )
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.registrar.lookup import Target, lookup
@@ -145,7 +145,7 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     if canonical_uri_host(hop) != host:
         return False
     # Any user can register a Contact or a Path at a gateway's address.
-    address = address_in_uri(hop)
+    address = parse_ip_address_from_uri(hop)
     return (
         not binding.uri_source_flags
         or address is None

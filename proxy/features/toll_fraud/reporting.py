@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.forwarding import ForwardingState
-from proxy.dialog.ended_call import user_at_host
+from proxy.dialog.ended_call import extract_user_at_host
 from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD, EventKind, HistoryEvent
 
 
@@ -32,8 +32,8 @@ def log_denied_request(
         event = HistoryEvent(
             EventKind.CALL,
             worker.wall_ms,
-            forwarding_state.authenticated_caller or user_at_host(message.from_uri),
-            target_aor or user_at_host(message.to_uri),
+            forwarding_state.authenticated_caller or extract_user_at_host(message.from_uri),
+            target_aor or extract_user_at_host(message.to_uri),
             forwarding_state.source.hostport,
             message.call_id,
             event_name,

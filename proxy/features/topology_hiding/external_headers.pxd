@@ -19,7 +19,9 @@ cpdef dict header_changes_to_hide_contacts(
 )
 @cython.locals(data=bytes, draft=BytesBuilder, offset=int, index=int, last_index=int, line=int,
                new_value=bytes)
-cpdef bytes rewrite_message(Message message, dict changes, bytes lines=*, bytes request_uri=*)
+cpdef bytes rewrite_message(
+    Message message, dict header_changes, bytes extra_header_lines=*, bytes new_request_uri=*
+)
 cpdef remove_header_lines(dict changes, Message message, int first_line)
 @cython.locals(index=int, indexes=list)
 cpdef list header_line_indexes(Message message, int header)

@@ -62,29 +62,33 @@ def header_changes_to_hide_contacts(
 
 
 def rewrite_message(
-    message: Message, changes: HeaderLineChanges, lines: bytes = b"", request_uri: bytes = b""
+    message: Message,
+    header_changes: HeaderLineChanges,
+    extra_header_lines: bytes = b"",
+    new_request_uri: bytes = b"",
 ) -> bytes:
-    """Return a message's bytes with `changes` applied and the header `lines` appended.
+    """Return a message's bytes with `header_changes` applied and `extra_header_lines`
+    appended.
 
-    `request_uri`, if given, replaces that of a request.
+    `new_request_uri`, if given, replaces that of a request.
     """
     data = message.data
     draft = _message_buffer
     draft.reset()
     offset = message.start
-    if request_uri:
+    if new_request_uri:
         draft.add_slice(data, offset, offset + len(message.method) + 1)
-        draft.add(request_uri)
+        draft.add(new_request_uri)
         draft.add(b" SIP/2.0\r\n")
         offset = message.first_line_end
     last_index = -1
-    for _ in range(len(changes)):  # in ascending order; cheaper than sorting so few lines
+    for _ in range(len(header_changes)):  # in ascending order; cheaper than sorting so few lines
         index = message.header_count
-        for line in changes:
+        for line in header_changes:
             if last_index < line < index:
                 index = line
         last_index = index
-        new_value = changes[index]
+        new_value = header_changes[index]
         if new_value is None:
             draft.add_slice(data, offset, message.name_start[index])
         else:
@@ -93,7 +97,7 @@ def rewrite_message(
             draft.add(b"\r\n")
         offset = message.name_start[index + 1]
     draft.add_slice(data, offset, message.headers_end)
-    draft.add(lines)
+    draft.add(extra_header_lines)
     draft.add_slice(data, message.headers_end, message.body_end)
     return draft.to_bytes()
 

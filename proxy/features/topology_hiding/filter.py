@@ -81,15 +81,15 @@ class TopologyHiding(TopologyHidingHooks):
         self,
         forwarding_state: ForwardingState,
         target: Target,
-        branch: bytes,
+        via_branch: bytes,
         listener: int,
-        breadth: int,
+        max_breadth: int,
     ) -> bytes:
         """Build the outgoing request for a branch with the topology hidden, so that it shows only
         this server's Via and Contact.
         """
         return build_request_with_topology_hidden(
-            forwarding_state, target, branch, listener, breadth
+            forwarding_state, target, via_branch, listener, max_breadth
         )
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:

@@ -8,7 +8,7 @@ from proxy.constants import reason_phrase
 from proxy.dialog.bridge import read_optional_field
 from proxy.errors import RequestRejected
 from proxy.features.topology_hiding.session_timers import (
-    check_session_interval,
+    reject_if_session_interval_too_small,
     reply_to_session_refresh,
 )
 from proxy.transaction.states import TransactionState
@@ -28,7 +28,7 @@ def reject_conflicting_in_dialog_request(forwarding_state: ForwardingState, dial
     only refreshes the session.
     """
     if forwarding_state.is_invite:
-        check_session_interval(forwarding_state.message)
+        reject_if_session_interval_too_small(forwarding_state.message)
         _reject_reinvite_on_glare(forwarding_state, dialog)
     elif (
         forwarding_state.message.method == "UPDATE"

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from proxy.dialog.bridge import CallPartyReference, read_bridge_state, read_optional_field
 from proxy.dialog.bridged import find_other_dialog_of_bridge
-from proxy.dialog.deadlines import next_check_time
+from proxy.dialog.deadlines import next_dialog_timer_deadline
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import FLAG_HAS_SESSION_TIMER, FLAGS_OFFSET
@@ -47,10 +47,10 @@ _TIMER_OPTION_TAG: Final = b"timer"
 SESSION_REFRESH_METHODS: Final = ("INVITE", "UPDATE")
 
 
-def parse_session_timer(message: Message, local_refresher: bytes) -> SessionTimer | None:
+def parse_session_timer(message: Message, local_ua_role: bytes) -> SessionTimer | None:
     """Parse a message's Session-Expires, or return None.
 
-    `local_refresher` is the `refresher` value that makes this server the refresher.
+    `local_ua_role` is the `refresher` value that makes this server the refresher.
     """
     seconds, _, params = (message.header(SESSION_EXPIRES) or b"").partition(b";")
     if not seconds.strip().isdigit():
@@ -63,7 +63,7 @@ def parse_session_timer(message: Message, local_refresher: bytes) -> SessionTime
     min_interval_s = 0 if message.is_request else _MIN_SESSION_EXPIRES_S
     interval = max(parse_expires(seconds.strip()), min_interval_s)
     return SessionTimer(
-        interval, 0, refresh_method if refresher == local_refresher or not supports_timers else b""
+        interval, 0, refresh_method if refresher == local_ua_role or not supports_timers else b""
     )
 
 
@@ -109,7 +109,7 @@ def rewrite_session_timer_headers_in_request(
     return strip_timer_headers(request), b"Supported: timer\r\n" + session
 
 
-def reinvite_timer_headers(record: DialogRecord, to_caller: bool) -> bytes:
+def session_timer_headers_for_reinvite(record: DialogRecord, to_caller: bool) -> bytes:
     """Return the session timer headers for a re-INVITE that this server generates.
 
     A re-INVITE without them would turn the session timer off (RFC 4028 §7.2).
@@ -122,7 +122,7 @@ def reinvite_timer_headers(record: DialogRecord, to_caller: bool) -> bytes:
     )
 
 
-def check_session_interval(request: Message) -> None:
+def reject_if_session_interval_too_small(request: Message) -> None:
     """Reject a request with 422 if its Session-Expires is below the minimum (RFC 4028 §9).
 
     The rejection is raised as `RequestRejected`.
@@ -144,7 +144,7 @@ def reply_to_session_refresh(forwarding_state: ForwardingState, dialog: Dialog) 
     has_identity = request.has(P_ASSERTED_IDENTITY) or request.has(REMOTE_PARTY_ID)
     if timer is None or request.body or has_identity:
         return
-    check_session_interval(request)
+    reject_if_session_interval_too_small(request)
     contact = remote_target(request)
     dialog.on_in_dialog_request(request)
     dialog.on_target_refresh(
@@ -249,7 +249,7 @@ def store_session_timers(
             else record.flags & ~FLAG_HAS_SESSION_TIMER
         )
         if record.answered_ms:
-            record.next_check_at = next_check_time(
+            record.next_check_at = next_dialog_timer_deadline(
                 record, worker.wall, dialog.store.rules.timer_settings
             )
         return True

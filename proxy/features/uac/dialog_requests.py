@@ -33,8 +33,8 @@ from proxy.dialog.deadlines import (
     DialogTimerSettings,
     confirm_dialog_without_ack,
     is_parked_call_check_due,
-    next_check_time,
-    pings_due,
+    list_due_keepalive_requests,
+    next_dialog_timer_deadline,
     reason_to_end_call_now,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
@@ -155,11 +155,13 @@ class InDialogSender:
             self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
         elif record.transfer_state or is_parked_call_check_due(record, self.worker.wall):
             self._refresh_sessions_during_transfer(
-                dialog, pings_due(record, self.worker.wall, self.timer_settings)
+                dialog, list_due_keepalive_requests(record, self.worker.wall, self.timer_settings)
             )
             self.bridged_calls.continue_transfer_or_parking(dialog)
         elif record.next_check_at <= self.worker.wall:
-            self._send_due_pings(dialog, pings_due(record, self.worker.wall, self.timer_settings))
+            self._send_due_pings(
+                dialog, list_due_keepalive_requests(record, self.worker.wall, self.timer_settings)
+            )
         elif not record.bridge_state and self.tracker.store.is_split_brain():
             self.probe_dialog(dialog_key)  # requested by `SplitBrainCallProber`
 
@@ -242,7 +244,7 @@ class InDialogSender:
 
     def _cancel_initial_invites(self, key: bytes) -> None:
         """Cancel the dialog's initial INVITE if this worker received it."""
-        for invite in find_initial_invites(self.worker, key):
+        for invite in find_initial_invites_of_dialog(self.worker, key):
             invite.cancel(b"", self.worker.now)
 
     def _send_byes(self, record: DialogRecord) -> None:
@@ -304,7 +306,9 @@ class InDialogSender:
                         allocated.append((ping, leg.tag, cseq))
                 if ping.method != "OPTIONS":
                     restart_session_timer(record, ping.to_caller, self.worker.wall)
-            record.next_check_at = next_check_time(record, self.worker.wall, self.timer_settings)
+            record.next_check_at = next_dialog_timer_deadline(
+                record, self.worker.wall, self.timer_settings
+            )
             return True
 
         if not dialog.modify_record(allocate):
@@ -400,7 +404,9 @@ class InDialogSender:
 
         def schedule_retry(record: DialogRecord) -> bool:
             is_recorded = restart_session_timer(record, to_caller, self.worker.wall, GLARE_RETRY_S)
-            record.next_check_at = next_check_time(record, self.worker.wall, self.timer_settings)
+            record.next_check_at = next_dialog_timer_deadline(
+                record, self.worker.wall, self.timer_settings
+            )
             return is_recorded
 
         if dialog is not None and dialog.is_live:
@@ -760,9 +766,9 @@ def current_in_dialog_destination(
     return in_dialog_destination_of(party)
 
 
-def find_initial_invites(worker: WorkerContext, key: bytes) -> list[ServerRequest]:
-    """Return this worker's initial INVITE requests that belong to a dialog. `key` is the dialog's
-    key in the dialog table.
+def find_initial_invites_of_dialog(worker: WorkerContext, dialog_key: bytes) -> list[ServerRequest]:
+    """Return this worker's initial INVITE requests that belong to a dialog. `dialog_key` is the
+    dialog's key in the dialog table.
     """
     users = [
         server.transaction_user
@@ -771,7 +777,7 @@ def find_initial_invites(worker: WorkerContext, key: bytes) -> list[ServerReques
     return [
         user
         for user in users
-        if isinstance(user, ServerRequest) and _is_initial_invite_of(user, key)
+        if isinstance(user, ServerRequest) and _is_initial_invite_of(user, dialog_key)
     ]
 
 
@@ -837,5 +843,5 @@ def mark_bye_as_completed(
         for callee in record.callees
     ):
         record.flags &= ~layout.BYE_PENDING_FLAGS
-        record.next_check_at = next_check_time(record, now, intervals)
+        record.next_check_at = next_dialog_timer_deadline(record, now, intervals)
     return True

@@ -175,7 +175,7 @@ class SimulatedNode:
         if (clusterer := self._processes.get(CLUSTERER)) is not None:
             self._machine.node = self
             for cluster in clusterer.clusters_by_id.values():
-                cluster.announce_shutdown(accepts_no_calls=True)
+                cluster.announce_shutdown(has_stopped_routing_calls=True)
             clusterer.send_frames()
         self.kill(is_clean=True)
 
@@ -413,7 +413,7 @@ class SimulatedNode:
             ),
             poller=SimpleNamespace(register=ignore),
             traffic_counters=Counter(),
-            has_failed_send=False,
+            is_sending_to_any_peer_failing=False,
             receive=receive,
             send=lambda _peer, _channel, frame: self._network.send_frame(self, frame),
         )

@@ -83,7 +83,7 @@ from proxy.sip.message import Message
 from tests.support.calls import policies
 from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.calls.world import Sent, World, address
-from workers.control.commands.dialog_base import mark_for_termination
+from workers.control.commands.dialog_base import mark_dialog_for_termination
 from workers.settings import storage as settings
 from workers.testing.fake_worker import START_UNIX_TIME_MS
 
@@ -469,7 +469,7 @@ class Flow:
             if key.startswith(call_id.encode() + b"\0"):
                 dialog = tracker.get_dialog(key)
                 assert dialog is not None
-                dialog.modify_record(partial(mark_for_termination, now=tracker.store.wall))
+                dialog.modify_record(partial(mark_dialog_for_termination, now=tracker.store.wall))
         return []
 
     # -- messages from phones -----------------------------------------------------------------

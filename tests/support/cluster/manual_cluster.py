@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import ClusterFrame, decode_frame, encode_frame
-from proxy.cluster.merge import encode_live_record, encode_tombstone
+from proxy.cluster.merge import encode_non_tombstone_record, encode_tombstone
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.versions.hlc import HybridClock
@@ -93,7 +93,7 @@ class ManualCluster:
         """Commit a local change on a node and return its version."""
         version = (WALL + self.now + later) << 16
         body = (
-            encode_live_record(version, number, payload)
+            encode_non_tombstone_record(version, number, payload)
             if payload is not None
             else encode_tombstone(version, number)
         )

@@ -52,8 +52,8 @@ class MemoryStore:
         if self.on_commit is not None:
             self.on_commit(table, key, old, body, cause)
 
-    def exclude_tables(self, tables: set[int]) -> None:
-        self.excluded_tables = tables
+    def set_tables_excluded_from_replication(self, table_ids: set[int]) -> None:
+        self.excluded_tables = table_ids
 
     def encode_unread_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         if self.overrun:
@@ -64,7 +64,7 @@ class MemoryStore:
         del self.changes[:limit]
         for change in batch:
             if change[0] not in self.excluded_tables:
-                encoder.set_current_record(*change)
+                encoder.set_next_record_to_encode(*change)
                 encoder.add_record_if_changed(self.records.get(change))
         return len(batch)
 

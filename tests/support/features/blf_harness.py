@@ -151,7 +151,7 @@ class Harness:
         for _ in range(max(1, round(seconds / step))):
             self.deliver(self.world.wait(min(step, seconds)))
             now = self.world.now
-            for change in self.reader.encode_unread_changes(1_000, round(now * 1_000)):
+            for change in self.reader.read_next_changes(1_000, round(now * 1_000)):
                 if change.table == DIALOGS_TABLE_ID:
                     payload = self.world.dialog_table.read(change.key)
                     self.notifier.on_call_change(

@@ -9,7 +9,7 @@ from typing import Any
 
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
-from proxy.features.media.hooks import install_media
+from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relays import MediaRelayClient
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
@@ -127,7 +127,7 @@ class FakeRelaySet:
         )
         rows = {name: self.table.find_or_allocate_row(name.encode(), 1) for name in by_name}
         client.set_relays({0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]})
-        install_media(worker, MediaAnchor(worker, client))
+        install_media_anchoring(worker, MediaAnchor(worker, client))
         worker.features[MediaAnchor].music_on_hold_path = self.music
 
     @property

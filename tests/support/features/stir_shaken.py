@@ -10,9 +10,9 @@ import jwt
 
 from loadtests.machine.shaken_pki import (
     CertificateWithKey,
+    build_shaken_passport_claims,
     issue_ca_certificate,
     issue_signer_certificate,
-    shaken_claims,
 )
 from proxy.dialog.call_detail import build_cdr
 from workers.testing.fake_worker import Sent
@@ -98,7 +98,9 @@ class Provider:
         self, signer: CertificateWithKey = THEIR_SIGNER, url: str = THEIR_URL, **changes: Any
     ) -> str:
         """Return another provider's Identity value for the default call."""
-        return signer.sign_identity_header(url, shaken_claims(CALLER, CALLEE, self.now) | changes)
+        return signer.sign_identity_header(
+            url, build_shaken_passport_claims(CALLER, CALLEE, self.now) | changes
+        )
 
     def div(
         self, old: str, new: str, signer: CertificateWithKey = THEIR_SIGNER, **changes: Any

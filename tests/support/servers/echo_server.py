@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from proxy.errors import ConfigError, SipherdError
-from workers.cli.process_roles import build_child_specs
+from workers.cli.process_roles import build_child_process_specs
 from workers.cli.start import run_supervisor
 from workers.runtime.child import ChildProcessContext
 from workers.settings.file import load_config
@@ -87,7 +87,7 @@ def main(file: str, worker: str) -> int:
         config = load_config(Path(file))
         specs = [
             replace(spec, entry_point=WORKERS[worker]) if spec.reads_sip_udp_sockets else spec
-            for spec in build_child_specs(config)
+            for spec in build_child_process_specs(config)
         ]
         return run_supervisor(config, specs)
     except (ConfigError, SipherdError) as error:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+
 from proxy.sip import header_ids as h
 from proxy.sip.headers import parse_contacts, parse_expires, parse_routes, parse_via
 from proxy.sip.message import Message, parse
@@ -33,3 +35,7 @@ def parse_fully(data: bytes) -> Message:
     if message.is_request:
         aor_key(message.uri)
     return message
+
+
+def md5_hex_digest(text):
+    return hashlib.md5(text.encode()).hexdigest()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from proxy.registrar.binding import Binding, encode_bindings
 from tests.support.storage.sharing import LOG
 from workers.storage.documents import (
-    compute_document_version,
+    compute_location_document_version,
     encode_location_document,
     read_document_version,
 )
@@ -130,6 +130,6 @@ def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
 def put(server: Server, *bindings: Binding, key: bytes = ALICE) -> None:
     """Write a document to the store as another node would."""
     record = encode_bindings([*bindings])
-    document = encode_location_document(record, compute_document_version(record), 7_200)
+    document = encode_location_document(record, compute_location_document_version(record), 7_200)
     server.primary.documents[key] = document.json_text
     server.primary.written.append((key, document.version))

@@ -9,9 +9,10 @@ from proxy.errors import ConfigError
 from proxy.features.auth.subscriber import pack_ha1s
 from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.sip.digest import compute_all_ha1s
+from tests.support.sip.wire import md5_hex_digest
 from workers.settings.policy_script import load_policy
 from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import PolicyKit, credentials, md5
+from workers.testing.policy_kit import PolicyKit, credentials
 
 POLICY = """
 PASSWORDS = {b"alice": "secret", b"bob": "0xHA1", b"odd": 5, b"none": ""}
@@ -35,7 +36,7 @@ async def on_request(request):
 @pytest.fixture
 def kit(tmp_path):
     script = tmp_path / "policy.py"
-    script.write_text(POLICY.replace("HA1", md5("bob:example.com:secret")))
+    script.write_text(POLICY.replace("HA1", md5_hex_digest("bob:example.com:secret")))
     kit = PolicyKit(script)
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
     return kit

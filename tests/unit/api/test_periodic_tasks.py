@@ -122,7 +122,7 @@ def test_running_task_is_released_when_its_process_exits():
     runs = {row: PeriodicTaskCoordinator(shared_integers, row) for row in running_rows}
 
     def try_begin(row, now_ms, name=b"x"):
-        return runs[row].try_begin_run(name, 1_000, now_ms, running_rows.__contains__)
+        return runs[row].try_begin_task_run(name, 1_000, now_ms, running_rows.__contains__)
 
     assert [try_begin(1, 5_000), try_begin(2, 5_000), try_begin(2, 7_000)] == [True, False, False]
     assert try_begin(2, 5_000, b"y")
@@ -147,10 +147,12 @@ def test_crash_at_any_memory_write_starts_run_atomically():
             PeriodicTaskCoordinator(shared_integers, 1),
             PeriodicTaskCoordinator(shared_integers, 2),
         )
-        survived = not killed_at(store, dying.try_begin_run, b"x", 1_000, 5_000, lambda row: True)
-        has_begun = not survivor.try_begin_run(b"x", 1_000, 5_001, lambda row: False)
+        survived = not killed_at(
+            store, dying.try_begin_task_run, b"x", 1_000, 5_000, lambda row: True
+        )
+        has_begun = not survivor.try_begin_task_run(b"x", 1_000, 5_001, lambda row: False)
         assert has_begun >= survived
-        assert survivor.try_begin_run(b"x", 1_000, 7_000, lambda row: False)
+        assert survivor.try_begin_task_run(b"x", 1_000, 7_000, lambda row: False)
     assert store > 1
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import COUNT_KIND_DIALOG_PROFILE
 from proxy.cluster.frames import FRAME_HEADER_BYTES, decode_frame
-from proxy.cluster.merge import encode_live_record, encode_tombstone
+from proxy.cluster.merge import encode_non_tombstone_record, encode_tombstone
 from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings, make_secret_fingerprint
 from proxy.registrar.binding import Binding, encode_bindings
@@ -94,7 +94,7 @@ class Recorder(ManualCluster):
         self.call(name + b"-is-sealed", (0.0, 0.9, 0.3))
         self.call(name + b"-is-forgotten", (0.0, 0.9, 0.3, 0.9))
         version = (WALL + self.now) << 16
-        self.commit(DESTINATIONS, b"1 " + name, encode_live_record(version, 1, b"up"))
+        self.commit(DESTINATIONS, b"1 " + name, encode_non_tombstone_record(version, 1, b"up"))
         self.commit(DESTINATIONS, b"2 " + name, encode_tombstone(version, 1))
 
 

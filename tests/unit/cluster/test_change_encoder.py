@@ -8,7 +8,7 @@ from proxy.cluster.backlog import decode_backlog_entries
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import ClusterFrame, ReplicatedRecord, decode_records
-from proxy.cluster.merge import encode_live_record
+from proxy.cluster.merge import encode_non_tombstone_record
 from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode_bindings, encode_bindings
@@ -33,7 +33,7 @@ def encoder_with(
 def take(encoder: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], start: int) -> None:
     encoder.begin_change_batch(start)
     for table, key, body in states:
-        encoder.set_current_record(table, key)
+        encoder.set_next_record_to_encode(table, key)
         encoder.add_record_if_changed(body)
 
 
@@ -61,7 +61,7 @@ def phone(version: int, call_id: bytes = b"c") -> bytes:
 
 
 def test_new_changes_are_encoded_in_order_and_logged():
-    bodies = [encode_live_record(number, 1, b"state") for number in range(1, 5)]
+    bodies = [encode_non_tombstone_record(number, 1, b"state") for number in range(1, 5)]
     states = [(DESTINATIONS, key_of(n), body) for n, body in enumerate(bodies)]
     encoder = encoder_with([*states, states[0], states[3]])
     changes = encoder.finish_collecting_changes()
@@ -74,7 +74,7 @@ def test_new_changes_are_encoded_in_order_and_logged():
 
 
 def test_purged_record_is_not_replicated():
-    encoder = encoder_with([(DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state"))])
+    encoder = encoder_with([(DESTINATIONS, key_of(1), encode_non_tombstone_record(5, 1, b"state"))])
     take(encoder, [(DESTINATIONS, key_of(1), None)], 8)
     assert (encoder.finish_collecting_changes(), encoder.change_count, encoder.batches) == (
         b"",
@@ -86,7 +86,7 @@ def test_purged_record_is_not_replicated():
 
 def test_batch_is_limited_to_batch_records():
     states = [
-        (DESTINATIONS, key_of(n), encode_live_record(n, 1, b""))
+        (DESTINATIONS, key_of(n), encode_non_tombstone_record(n, 1, b""))
         for n in range(1, bounds.MAX_REPLICATION_BATCH_RECORDS + 2)
     ]
     encoder = encoder_with(list(states))
@@ -99,10 +99,12 @@ def test_batch_is_limited_to_batch_records():
 
 
 def test_a_batch_ends_with_the_record_that_fills_it():
-    overhead = 12 + len(key_of(1)) + len(encode_live_record(1, 1, b""))
+    overhead = 12 + len(key_of(1)) + len(encode_non_tombstone_record(1, 1, b""))
     # two records fill a batch exactly
     large = bytes((bounds.MAX_REPLICATION_BATCH_BYTES - 12) // 2 - overhead)
-    states = [(DESTINATIONS, key_of(n), encode_live_record(n, 1, large)) for n in range(1, 6)]
+    states = [
+        (DESTINATIONS, key_of(n), encode_non_tombstone_record(n, 1, large)) for n in range(1, 6)
+    ]
     encoder = encoder_with(list(states))
     encoder.finish_collecting_changes()
     assert [batch[3] for batch in encoder.batches.values()] == [2, 2, 1]
@@ -112,7 +114,7 @@ def test_a_batch_ends_with_the_record_that_fills_it():
 def test_disabled_table_advances_the_position_but_sends_no_records():
     encoder = ChangeEncoder(AntiEntropyDigests(), CODECS, {DESTINATIONS})
     states = [
-        (DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state")),
+        (DESTINATIONS, key_of(1), encode_non_tombstone_record(5, 1, b"state")),
         (LOCATION, b"alice@example.com", phone(5)),
     ]
     take(encoder, list(states), 0)

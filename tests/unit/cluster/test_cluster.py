@@ -19,7 +19,7 @@ from proxy.cluster.frames import (
     encode_records,
 )
 from proxy.cluster.link import ReplicationLinkState
-from proxy.cluster.merge import encode_live_record
+from proxy.cluster.merge import encode_non_tombstone_record
 from proxy.cluster.messages import (
     CHANGE_BATCH_HEADER_STRUCT,
     SNAPSHOT_HEADER_STRUCT,
@@ -531,7 +531,9 @@ def test_long_search_for_differences_does_not_time_out(pair):
     """With few loop iterations, as on a busy node, the search outlasts the timeout."""
     for number in range(7_000):
         for node in (1, 2):
-            pair.stores[node].records[DESTINATIONS, b"%d" % number] = encode_live_record(1, 1, b"")
+            pair.stores[node].records[DESTINATIONS, b"%d" % number] = encode_non_tombstone_record(
+                1, 1, b""
+            )
     pair.put(1, b"call")
     pair.run(20)
     pair.stores[2].commit(DESTINATIONS, b"call", None, "lost")
@@ -666,8 +668,12 @@ def test_batch_is_applied_only_if_its_last_record_is_valid_too(lead_ms, origin, 
     pair = ManualCluster()
     pair.run(1_000, 50)
     records = [
-        (DESTINATIONS, b"first", encode_live_record(pair.wall(2) << 16, 1, b"")),
-        (DESTINATIONS, b"last", encode_live_record(pair.wall(2) + lead_ms << 16, origin, b"")),
+        (DESTINATIONS, b"first", encode_non_tombstone_record(pair.wall(2) << 16, 1, b"")),
+        (
+            DESTINATIONS,
+            b"last",
+            encode_non_tombstone_record(pair.wall(2) + lead_ms << 16, origin, b""),
+        ),
     ]
     pair.inject_frame(
         FrameKind.DATA, 1, 2, encode_records(CHANGE_BATCH_HEADER_STRUCT.pack(0), records), 2
@@ -762,7 +768,10 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
 
     def hold(number: int, key: bytes) -> None:
         trio.stores[number].commit(
-            NEWER_TABLE, key, encode_live_record(WALL + trio.now << 16, number, b"x"), "edge"
+            NEWER_TABLE,
+            key,
+            encode_non_tombstone_record(WALL + trio.now << 16, number, b"x"),
+            "edge",
         )
 
     def holders(key: bytes) -> list[int]:
@@ -812,7 +821,7 @@ def test_changes_missed_while_a_table_was_hidden_are_fetched_later():
         cluster.set_peers((1,), {})
     trio.run(7_000, 50)
     trio.stores[2].commit(
-        NEWER_TABLE, b"key", encode_live_record(trio.wall(2) << 16, 2, b"x"), "edge"
+        NEWER_TABLE, b"key", encode_non_tombstone_record(trio.wall(2) << 16, 2, b"x"), "edge"
     )
     trio.put(2, b"call")
     trio.run(100)

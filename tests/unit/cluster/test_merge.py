@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from proxy.cluster.merge import (
     LastWriterWinsCodec,
-    encode_live_record,
+    encode_non_tombstone_record,
     encode_tombstone,
     strip_version_header,
 )
@@ -18,7 +18,11 @@ CODEC = LastWriterWinsCodec()
 VERSIONS = st.integers(1, 5)  # few values, so that they collide
 BODIES = st.one_of(
     st.builds(
-        encode_live_record, VERSIONS, st.integers(1, 3), st.binary(max_size=2), st.integers(0, 3)
+        encode_non_tombstone_record,
+        VERSIONS,
+        st.integers(1, 3),
+        st.binary(max_size=2),
+        st.integers(0, 3),
     ),
     st.builds(encode_tombstone, VERSIONS, st.integers(1, 3)),
 )
@@ -55,21 +59,21 @@ def test_newer_version_changes_the_fingerprints(a, b):
 
 def test_merge_orders_by_version_origin_tombstone_then_bytes():
     rising = [
-        encode_live_record(1, 2, b"z"),
-        encode_live_record(1, 256, b"a"),
-        encode_live_record(1, 256, b"b"),
+        encode_non_tombstone_record(1, 2, b"z"),
+        encode_non_tombstone_record(1, 256, b"a"),
+        encode_non_tombstone_record(1, 256, b"b"),
         encode_tombstone(1, 256),
     ]
-    for loser, winner in pairwise([*rising, encode_live_record(256, 1, b"")]):
+    for loser, winner in pairwise([*rising, encode_non_tombstone_record(256, 1, b"")]):
         assert CODEC.merge(loser, winner) == winner
 
 
 def test_tombstone_has_a_tombstone_fingerprint_and_no_payload():
-    live, dead = CODEC.data_and_tombstone_checksums(encode_live_record(7, 1, b"x"))
+    live, dead = CODEC.data_and_tombstone_checksums(encode_non_tombstone_record(7, 1, b"x"))
     assert (live != 0, dead) == (True, 0)
     live, dead = CODEC.data_and_tombstone_checksums(encode_tombstone(7, 1))
     assert (live, dead != 0) == (0, True)
-    assert strip_version_header(encode_live_record(7, 1, b"x")) == b"x"
+    assert strip_version_header(encode_non_tombstone_record(7, 1, b"x")) == b"x"
     assert strip_version_header(encode_tombstone(7, 1)) is None
 
 
@@ -77,21 +81,23 @@ def test_malformed_bodies_are_rejected():
     for body in (
         b"",
         bytes(15),
-        encode_live_record(0, 1, b""),
-        encode_live_record(1, 0, b""),
+        encode_non_tombstone_record(0, 1, b""),
+        encode_non_tombstone_record(1, 0, b""),
         encode_tombstone(1, 1) + b"x",
     ):
         assert not CODEC.is_valid_body(body)
 
 
 def test_replica_expires_after_its_grace_period():
-    body = encode_live_record(7, 1, b"x", expires=100)
+    body = encode_non_tombstone_record(7, 1, b"x", expires_at_s=100)
     assert CODEC.copy_without_expired_entries(body, 1, 99, 5, 0) is body
     assert CODEC.copy_without_expired_entries(body, 1, 100, 5, 0) is None
     assert CODEC.copy_without_expired_entries(body, 2, 104, 5, 0) is body
     assert CODEC.copy_without_expired_entries(body, 2, 105, 5, 0) is None
     assert (
-        CODEC.copy_without_expired_entries(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9)
+        CODEC.copy_without_expired_entries(
+            encode_non_tombstone_record(7, 1, b"x"), 1, 10**9, 0, 10**9
+        )
         is not None
     )
 
@@ -104,13 +110,17 @@ def test_old_tombstone_is_pruned():
 
 def test_expired_record_is_not_inserted_but_replaces_an_older_one():
     cutoffs = RecordExpiryCutoffs(2, 200, 5, 0)
-    over = encode_live_record(7, 1, b"short", expires=100)
+    over = encode_non_tombstone_record(7, 1, b"short", expires_at_s=100)
     assert merge_peer_record(CODEC, None, over, cutoffs) is None
     assert (
-        merge_peer_record(CODEC, encode_live_record(6, 1, b"long", expires=900), over, cutoffs)
+        merge_peer_record(
+            CODEC, encode_non_tombstone_record(6, 1, b"long", expires_at_s=900), over, cutoffs
+        )
         == over
     )
     assert (
-        merge_peer_record(CODEC, over, encode_live_record(6, 1, b"long", expires=900), cutoffs)
+        merge_peer_record(
+            CODEC, over, encode_non_tombstone_record(6, 1, b"long", expires_at_s=900), cutoffs
+        )
         is None
     )

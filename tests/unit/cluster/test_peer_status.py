@@ -7,7 +7,7 @@ from typing import Any
 from proxy.cluster import status
 from proxy.cluster.backlog import ReplicationBacklog
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.peer_status import describe_missing_changes
+from proxy.cluster.peer_status import describe_changes_peer_is_missing
 from proxy.shm import table_ids
 from tests.support.cluster.manual_cluster import ManualCluster
 
@@ -70,15 +70,15 @@ def test_missing_changes_are_summarized_by_table():
         backlog.add(table_ids.LOCATION_TABLE_ID, key)
     backlog.add(table_ids.DIALOGS_TABLE_ID, b"a")
     backlog.add(99, b"a")
-    assert describe_missing_changes(backlog, 0) == "2 contacts, 1 call, 1 record"
+    assert describe_changes_peer_is_missing(backlog, 0) == "2 contacts, 1 call, 1 record"
     for number in range(2_000):
         backlog.add(table_ids.LOCATION_TABLE_ID, b"%d" % number)
-    assert describe_missing_changes(backlog, 5) == "2000 changes"
-    assert describe_missing_changes(backlog, 1_005) == "1000 contacts"
+    assert describe_changes_peer_is_missing(backlog, 5) == "2000 changes"
+    assert describe_changes_peer_is_missing(backlog, 1_005) == "1000 contacts"
     small_backlog = ReplicationBacklog(2)
     for key in (b"a", b"b", b"c"):
         small_backlog.add(table_ids.LOCATION_TABLE_ID, key)
-    assert [describe_missing_changes(small_backlog, position) for position in (0, 1)] == [
+    assert [describe_changes_peer_is_missing(small_backlog, position) for position in (0, 1)] == [
         "3 changes",
         "2 contacts",
     ]

@@ -6,7 +6,7 @@ import pytest
 
 from proxy.cluster.digests import BUCKET_CHECKSUM_ARRAY_BYTES
 from proxy.cluster.frames import ClusterFrame, ReplicatedRecord, encode_records
-from proxy.cluster.merge import encode_live_record
+from proxy.cluster.merge import encode_non_tombstone_record
 from proxy.cluster.messages import (
     SNAPSHOT_HEADER_STRUCT,
     FrameKind,
@@ -27,7 +27,9 @@ from tests.support.cluster.frame_text import describe_frame
 from tests.support.cluster.manual_cluster import ManualCluster
 from tests.support.cluster.simulated_store import DESTINATIONS
 
-ONE, OTHER = ((DESTINATIONS, key, encode_live_record(1, 2, b"")) for key in (b"one", b"other"))
+ONE, OTHER = (
+    (DESTINATIONS, key, encode_non_tombstone_record(1, 2, b"")) for key in (b"one", b"other")
+)
 
 
 def test_joiner_chooses_the_least_loaded_synced_donor():

@@ -49,7 +49,7 @@ def test_http_request_fails_closed_only_at_limits_that_the_old_server_lacks(monk
     monkeypatch.setattr(access, "sipherd", http_lookup, raising=False)
     for failure in (http_lookup.LOOKUP_TIMED_OUT, http_lookup.LOOKUP_UNREACHABLE):
         assert (
-            access.raise_if_lookup_hit_limit(None, http_lookup.failed_http_result(failure)).status
+            access.raise_if_query_hit_limit(None, http_lookup.failed_http_result(failure)).status
             == 0
         )
     for result in (
@@ -58,7 +58,7 @@ def test_http_request_fails_closed_only_at_limits_that_the_old_server_lacks(monk
         SqlResult(failure=FAILURE_TEXT_BY_QUERY_STATUS[QueryStatus.TIMED_OUT]),
     ):
         with pytest.raises(RuntimeError, match=result.failure):
-            access.raise_if_lookup_hit_limit(None, result)
+            access.raise_if_query_hit_limit(None, result)
 
 
 def test_limits_are_as_wide_as_the_original(tmp_path):

@@ -56,7 +56,10 @@ def names() -> dict[str, Any]:
         ("rtpengine_options('record-call=off transcode-PCMA')", {}),
         ("to_str_or_empty(5)", "5"),
         ("to_str_or_empty(None)", ""),
-        (r"header_pairs('A: 1\r\n 2\r\nB:x:y\r\n\r\n')", [("A", "1 2"), ("B", "x:y")]),
+        (
+            r"parse_header_names_and_values('A: 1\r\n 2\r\nB:x:y\r\n\r\n')",
+            [("A", "1 2"), ("B", "x:y")],
+        ),
     ],
 )
 def test_helper_functions_return_the_expected_values(names, asked, answer):

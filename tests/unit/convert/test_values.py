@@ -11,7 +11,7 @@ from sipherd import SqlResult
 from tests.support.convert.conversion import convert_text, lint_errors
 from workers.convert.output.report import VERDICT_CONVERTED, VERDICT_NOTHING_TO_DO
 from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
-from workers.convert.runtime.values import FUNCTIONS_WITH_SIDE_EFFECTS, sql_column
+from workers.convert.runtime.values import FUNCTIONS_WITH_SIDE_EFFECTS, sql_column_values
 from workers.testing.policy_kit import PolicyKit, credentials
 
 KAMAILIO = 'alias=example.com\nloadmodule "kex.so"\n%s\nrequest_route {\n%s\n}\n'
@@ -384,7 +384,7 @@ def test_what_has_no_faithful_translation_is_reported(tmp_path, frame, statement
 
 def test_postgresql_booleans_read_as_the_old_servers_print_them():
     result = SqlResult([{"blocked": value} for value in (True, False, 1, None)])
-    assert sql_column(result, 0) == ["t", "f", 1, None]
+    assert sql_column_values(result, 0) == ["t", "f", 1, None]
 
 
 def test_report_hides_a_password_that_contains_an_at_sign(tmp_path):

@@ -11,7 +11,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
     CALLER_FLOW_TOKEN_PARAM,
-    flow_token,
+    build_flow_token,
 )
 from proxy.errors import BadMessage
 from proxy.limits.bounds import MAX_MEMOIZED_INPUT_BYTES
@@ -74,7 +74,7 @@ def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_ca
     )
     forwarding.is_sent_by_caller, reach = from_caller, forwarding.source.hostport_with_uri_params
     for side, is_rewritten in ((own, False), (other, True)):
-        forwarding.flow_tokens = flow_token(
+        forwarding.flow_tokens = build_flow_token(
             forwarding.worker.branch_and_route_signer, side, b"c1", b"sip:a@10.0.0.1", reach
         )
         forwarding.fix_contact_after_nat_change()
@@ -85,7 +85,7 @@ def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
     forwarding = forwarding_state_of(
         world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b")
     )
-    forwarding.flow_tokens = flow_token(
+    forwarding.flow_tokens = build_flow_token(
         forwarding.worker.branch_and_route_signer,
         CALLER_FLOW_TOKEN_PARAM,
         b"c1",

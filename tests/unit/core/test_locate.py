@@ -15,12 +15,12 @@ from proxy.core.next_hop.locate import (
     NextHop,
     NextHopResult,
     address_if_ip_literal,
+    build_next_hop_addresses_without_dns,
+    copy_uri_with_default_transport,
     hop_address_if_ip_literal,
     locate_sip_server,
     next_hop,
     order_srv_records,
-    static_addresses,
-    with_default_transport,
 )
 from proxy.errors import NextHopUnreachable
 from proxy.sip.uri import parse_uri
@@ -111,7 +111,8 @@ def test_uri_without_transport_gets_default_transport():
         (b"sips:h;transport=wss", b"wss"),
     ):
         assert (
-            next_hop(with_default_transport(parse_uri(uri), b"tcp"), served).transport == transport
+            next_hop(copy_uri_with_default_transport(parse_uri(uri), b"tcp"), served).transport
+            == transport
         )
 
 
@@ -405,10 +406,14 @@ def test_naptr_chooses_among_supported_transports():
 
 
 def test_statically_listed_host_uses_requested_transport():
-    (address,) = static_addresses(NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"])
+    (address,) = build_next_hop_addresses_without_dns(
+        NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"]
+    )
     assert address.hostport_with_uri_params == b"192.0.2.7:5061;transport=tls"
     assert address.tls_server_name == b"trunk.test"
     assert (
-        static_addresses(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[0].hostport_with_uri_params
+        build_next_hop_addresses_without_dns(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[
+            0
+        ].hostport_with_uri_params
         == b"192.0.2.7:7"
     )

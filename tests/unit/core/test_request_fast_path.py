@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from proxy.core.proxy_request import make_request
+from proxy.core.proxy_request import make_proxy_request
 from proxy.core.stateless import forward_ack_fast, forward_ack_without_policy, handle_unmatched_ack
 from proxy.limits import counters
 from proxy.registrar.lookup import target_for
@@ -99,9 +99,9 @@ class PathPair:
         is_fast_path = forward_ack_fast(fast.worker, ack, ALICE, 0)
         if not is_fast_path:
             assert snapshot(fast) == before
-            handle_unmatched_ack(make_request(fast.worker, ack, ALICE, 0), BY_DEFAULT)
+            handle_unmatched_ack(make_proxy_request(fast.worker, ack, ALICE, 0), BY_DEFAULT)
         handle_unmatched_ack(
-            make_request(general.worker, parse(text.encode()), ALICE, 0), BY_DEFAULT
+            make_proxy_request(general.worker, parse(text.encode()), ALICE, 0), BY_DEFAULT
         )
         assert snapshot(fast) == snapshot(general)
         sent = [

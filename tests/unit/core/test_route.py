@@ -12,9 +12,9 @@ from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
     CALLER_FLOW_TOKEN_PARAM,
     build_edits_to_add_callee_flow_token,
-    contact_with_address,
-    flow_token,
+    build_flow_token,
     nat_address_from_flow_tokens,
+    rewrite_contact_with_nat_address,
 )
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.decoded import DialogRecord
@@ -292,7 +292,7 @@ CONTACT = b"sip:bob@10.0.0.5:5060;ob"
     [b"203.0.113.8:40001", b"[2001:db8::9]:5062", b"203.0.113.8:4000;transport=tls;flow=1a2b"],
 )
 def test_flow_token_gives_reachable_address_of_contact(reach):
-    token = flow_token(SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, reach)
+    token = build_flow_token(SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, reach)
     assert parse_uri(b"sip:192.0.2.100:5060;lr" + token).param(b"callee")
     assert (
         nat_address_from_flow_tokens(SIGNER, token, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT)
@@ -309,7 +309,7 @@ def test_flow_token_gives_reachable_address_of_contact(reach):
         )
         == reach
     )
-    other = flow_token(
+    other = build_flow_token(
         SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", b"sip:another@10.0.0.9", b"203.0.113.9:1"
     )
     assert (
@@ -321,7 +321,7 @@ def test_flow_token_gives_reachable_address_of_contact(reach):
 
 
 def test_flow_token_is_same_on_every_node():
-    token = flow_token(
+    token = build_flow_token(
         SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, b"203.0.113.8:4000;transport=tls;flow=1a"
     )
     assert token == b";callee=203.0.113.8:4000~transport+tls~flow+1a~f3354d7679183fca"
@@ -355,7 +355,9 @@ def test_callee_flow_token_is_added_to_response_once():
 
 
 def test_flow_token_is_invalid_for_other_party_call_or_contact():
-    token = flow_token(SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, b"203.0.113.8:40001")
+    token = build_flow_token(
+        SIGNER, CALLEE_FLOW_TOKEN_PARAM, b"call", CONTACT, b"203.0.113.8:40001"
+    )
     assert not nat_address_from_flow_tokens(
         SIGNER, token, CALLER_FLOW_TOKEN_PARAM, b"call", CONTACT
     )
@@ -376,14 +378,17 @@ def test_flow_token_is_invalid_for_other_party_call_or_contact():
 
 
 def test_contact_is_rewritten_to_reachable_address():
-    assert contact_with_address(CONTACT, b"203.0.113.8:40001") == b"<sip:bob@203.0.113.8:40001;ob>"
     assert (
-        contact_with_address(CONTACT, b"192.0.2.8:1;transport=tcp")
+        rewrite_contact_with_nat_address(CONTACT, b"203.0.113.8:40001")
+        == b"<sip:bob@203.0.113.8:40001;ob>"
+    )
+    assert (
+        rewrite_contact_with_nat_address(CONTACT, b"192.0.2.8:1;transport=tcp")
         == b"<sip:bob@192.0.2.8:1;ob;transport=tcp>"
     )
     # transport appears only once (RFC 3261 §19.1.1)
     for params in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):
-        flow = contact_with_address(
+        flow = rewrite_contact_with_nat_address(
             b"sip:x@df7jal.invalid" + params, b"[2001:db8::9]:80;transport=wss;flow=1"
         )
         assert flow == b"<sip:x@[2001:db8::9]:80;ob;transport=wss;flow=1>"

@@ -7,7 +7,7 @@ from proxy.core.signing.encryption import encrypt_token
 from proxy.core.signing.flow_token import (
     CALLEE_FLOW_TOKEN_PARAM,
     CALLER_FLOW_TOKEN_PARAM,
-    flow_token,
+    build_flow_token,
 )
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.core.signing.siphash import siphash
@@ -61,7 +61,9 @@ def branch_of(
     origin: bytes = HOST,
 ) -> bytes:
     loop = signer.loop_hash(request, request.request_uri, b"")
-    return signer.make_via_branch(request, origin, loop, signer.target_hash(target, b"", b"", 0))
+    return signer.make_via_branch(
+        request, origin, loop, signer.hash_target_for_via_branch(target, b"", b"", 0)
+    )
 
 
 def test_same_request_gets_same_branch_from_any_worker():
@@ -125,11 +127,11 @@ def test_signed_fields_have_unambiguous_boundaries():
     )}  # fmt: skip
     assert len(cookies) == 7
     target_hashes = {
-        signer.target_hash(b"sip:a", b"", b"", 0),
-        signer.target_hash(b"sip:a", b"", b"", 1),
-        signer.target_hash(b"sip:a", b"b", b"", 0),
-        signer.target_hash(b"sip:a", b"", b"b", 0),
-        signer.target_hash(b"sip:ab", b"", b"", 0),
+        signer.hash_target_for_via_branch(b"sip:a", b"", b"", 0),
+        signer.hash_target_for_via_branch(b"sip:a", b"", b"", 1),
+        signer.hash_target_for_via_branch(b"sip:a", b"b", b"", 0),
+        signer.hash_target_for_via_branch(b"sip:a", b"", b"b", 0),
+        signer.hash_target_for_via_branch(b"sip:ab", b"", b"", 0),
     }
     assert len(target_hashes) == 5
 
@@ -164,16 +166,18 @@ def signed_samples() -> dict[str, object]:
     loop, target = signer.loop_hash(invite(), b"sip:b@h", b"<sip:p;lr>"), (b"a", b"b", b"c", 1)
     return {
         "branch": branch_of(signer, invite()),
-        "hashes": (loop, signer.target_hash(*target)),
+        "hashes": (loop, signer.hash_target_for_via_branch(*target)),
         "cookies": [signer.sign_record_route(call, b"a", did) for did in (b"", b"0123456789")],
         "tags": [signer.local_to_tag(message) for message in (invite(), *others)],
         "own": signer.via_branch_for_own_request(b"BYE 1"),
         "nonce issued at": nonces.verified_issue_time_ms(RELEASED_NONCE, b"example.com", 3, HOST),
         "twin": nonces.hash_datagram_and_source(b"REGISTER sip:example.com", b"192.0.2.1:5060"),
-        "flow": flow_token(
+        "flow": build_flow_token(
             signer, CALLEE_FLOW_TOKEN_PARAM, call, b"sip:bob@10.0.0.1:5070;x", reach
         ),
-        "name": flow_token(signer, CALLER_FLOW_TOKEN_PARAM, call, b"sip:bob@pc.example", reach),
+        "name": build_flow_token(
+            signer, CALLER_FLOW_TOKEN_PARAM, call, b"sip:bob@pc.example", reach
+        ),
         "texts": encrypt_token(
             signer, call, [b"SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKa;rport=1", b""], True
         ),

@@ -19,8 +19,8 @@ from proxy.dialog.deadlines import (
     DialogTimerSettings,
     confirm_dialog_without_ack,
     is_parked_call_check_due,
-    next_check_time,
-    pings_due,
+    list_due_keepalive_requests,
+    next_dialog_timer_deadline,
     reason_to_end_call_now,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, encode_dialog_record
@@ -59,7 +59,7 @@ from proxy.shm.profile_table import DialogProfileTable
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import WALL_MS, in_dialog_request, invite, response
-from workers.control.commands.dialog_base import mark_for_termination
+from workers.control.commands.dialog_base import mark_dialog_for_termination
 
 
 class TrackerPair:
@@ -849,10 +849,20 @@ def test_callee_that_declined_can_ring_again(trackers):
     dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.modify_record(
-        partial(end_early_dialogs_of_callee, tag=b"b", phone=(b"", b""), now_ms=WALL_MS)
+        partial(
+            end_early_dialogs_of_callee,
+            to_tag=b"b",
+            contact_and_destination=(b"", b""),
+            now_ms=WALL_MS,
+        )
     )
     assert not dialog.modify_record(
-        partial(end_early_dialogs_of_callee, tag=b"b", phone=(b"", b""), now_ms=WALL_MS + 1)
+        partial(
+            end_early_dialogs_of_callee,
+            to_tag=b"b",
+            contact_and_destination=(b"", b""),
+            now_ms=WALL_MS + 1,
+        )
     )
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert [leg.state for leg in dialog.record().callees] == [DialogState.EARLY]
@@ -1378,7 +1388,7 @@ TIMER_SETTINGS = DialogTimerSettings(
 def confirmed_record(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
     record = DialogRecord(b"call\0tag", state=DialogState.CONFIRMED, answered_ms=T0 * 1000 + 999)
     record.flags, record.timeout_at = flags, T0 + lifetime
-    record.next_check_at = next_check_time(record, T0, TIMER_SETTINGS)
+    record.next_check_at = next_dialog_timer_deadline(record, T0, TIMER_SETTINGS)
     return record
 
 
@@ -1403,7 +1413,9 @@ def test_bridged_end_of_dialog_is_not_pinged():
         dialog_layout.FLAG_OPTIONS_PING_CALLER | dialog_layout.FLAG_OPTIONS_PING_CALLEE
     )
     record.bridge_state = Bridge(has_caller_left=1).encode()
-    assert pings_due(record, T0 + 30, TIMER_SETTINGS) == [DialogKeepalivePing(False, "OPTIONS")]
+    assert list_due_keepalive_requests(record, T0 + 30, TIMER_SETTINGS) == [
+        DialogKeepalivePing(False, "OPTIONS")
+    ]
 
 
 def test_missing_session_refresh_ends_call():
@@ -1413,15 +1425,18 @@ def test_missing_session_refresh_ends_call():
     """
     record, sides = confirmed_record(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
     record.session_timer_state = encode_session_timers(dict(zip((True, False), sides, strict=True)))
-    record.next_check_at = next_check_time(record, T0, TIMER_SETTINGS)
-    assert (record.next_check_at, pings_due(record, record.next_check_at, TIMER_SETTINGS)) == (
+    record.next_check_at = next_dialog_timer_deadline(record, T0, TIMER_SETTINGS)
+    assert (
+        record.next_check_at,
+        list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS),
+    ) == (
         T0 + 60,
         [],
     )
     ends = [reason_to_end_call_now(record, T0 + seconds, TIMER_SETTINGS) for seconds in (59, 60)]
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
     record.bridge_state = Bridge(b"to").encode()
-    record.next_check_at = next_check_time(record, T0, TIMER_SETTINGS)
+    record.next_check_at = next_dialog_timer_deadline(record, T0, TIMER_SETTINGS)
     assert (
         record.next_check_at,
         reason_to_end_call_now(record, record.next_check_at, TIMER_SETTINGS),
@@ -1429,7 +1444,7 @@ def test_missing_session_refresh_ends_call():
         T0 + 300,
         EndReason.NONE,
     )
-    assert pings_due(record, record.next_check_at, TIMER_SETTINGS) == [
+    assert list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS) == [
         DialogKeepalivePing(True, "UPDATE")
     ]
 
@@ -1443,8 +1458,8 @@ def test_options_ping_does_not_replace_session_refresh(method):
     record.session_timer_state = encode_session_timers(
         {True: SessionTimer(600, T0, method.encode())}
     )
-    record.next_check_at = next_check_time(record, T0 + 270, TIMER_SETTINGS)
-    assert pings_due(record, T0 + 300, TIMER_SETTINGS) == [
+    record.next_check_at = next_dialog_timer_deadline(record, T0 + 270, TIMER_SETTINGS)
+    assert list_due_keepalive_requests(record, T0 + 300, TIMER_SETTINGS) == [
         DialogKeepalivePing(True, method),
         DialogKeepalivePing(False, "OPTIONS"),
     ]
@@ -1472,7 +1487,7 @@ def test_next_due_time_of_parked_call(state, tag, until, more, due):
     record.parking_state = ParkingState(tag, expires_at=T0 + until).encode() + encode_pairs(
         [(b"later", b"x")]
     )
-    assert next_check_time(record, T0, TIMER_SETTINGS) == T0 + due
+    assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == T0 + due
     if "transfer_state" not in more:
         assert [is_parked_call_check_due(record, T0 + now) for now in (due - 1, due)] == [
             False,
@@ -1495,8 +1510,8 @@ def test_due_time_of_zero_means_never():
         confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER), timeout_at=0, next_check_at=0
     )
     assert reason_to_end_call_now(record, T0 + 30, TIMER_SETTINGS) == EndReason.NONE
-    assert pings_due(record, T0 + 30, TIMER_SETTINGS) == []
-    assert next_check_time(replace(record, flags=0), T0, TIMER_SETTINGS) == 0
+    assert list_due_keepalive_requests(record, T0 + 30, TIMER_SETTINGS) == []
+    assert next_dialog_timer_deadline(replace(record, flags=0), T0, TIMER_SETTINGS) == 0
 
 
 def test_pings_are_due_at_multiples_of_their_interval():
@@ -1507,10 +1522,10 @@ def test_pings_are_due_at_multiples_of_their_interval():
     )
     pinged = []
     for now in range(T0, T0 + 400):
-        for ping in pings_due(record, now, TIMER_SETTINGS):
+        for ping in list_due_keepalive_requests(record, now, TIMER_SETTINGS):
             pinged.append((now - T0, ping))
         if record.next_check_at <= now:
-            record.next_check_at = next_check_time(record, now, TIMER_SETTINGS)
+            record.next_check_at = next_dialog_timer_deadline(record, now, TIMER_SETTINGS)
     to_callee = {when: ping.method for when, ping in pinged if not ping.to_caller}
     assert to_callee == dict.fromkeys(range(30, 400, 30), "OPTIONS") | {300: "INVITE"}
     assert [when for when, ping in pinged if ping.to_caller] == list(range(30, 400, 30))
@@ -1518,26 +1533,28 @@ def test_pings_are_due_at_multiples_of_their_interval():
 
 def test_missed_pings_cause_one_ping_and_schedule_is_kept():
     record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
-    assert pings_due(record, T0 + 101, TIMER_SETTINGS) == [DialogKeepalivePing(True, "OPTIONS")]
-    assert next_check_time(record, T0 + 101, TIMER_SETTINGS) == T0 + 120
+    assert list_due_keepalive_requests(record, T0 + 101, TIMER_SETTINGS) == [
+        DialogKeepalivePing(True, "OPTIONS")
+    ]
+    assert next_dialog_timer_deadline(record, T0 + 101, TIMER_SETTINGS) == T0 + 120
 
 
 @pytest.mark.parametrize("state", [DialogState.CONFIRMED_NA, DialogState.DELETED])
 def test_only_confirmed_dialog_is_pinged(state):
     record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
-    assert pings_due(record, record.next_check_at, TIMER_SETTINGS)
+    assert list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS)
     record.state = state
-    assert pings_due(record, record.next_check_at, TIMER_SETTINGS) == []
+    assert list_due_keepalive_requests(record, record.next_check_at, TIMER_SETTINGS) == []
 
 
 def test_unacknowledged_call_is_due_at_ack_timeout():
     record = confirmed_record()
     record.state = DialogState.CONFIRMED_NA
-    assert next_check_time(record, T0, TIMER_SETTINGS) == T0 + 60
+    assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == T0 + 60
     record.callees = [Leg(b"a", state=DialogState.EARLY), Leg(b"b", state=DialogState.CONFIRMED_NA)]
     confirm_dialog_without_ack(record)
     assert [leg.state for leg in record.callees] == [DialogState.EARLY, DialogState.CONFIRMED]
-    assert next_check_time(record, T0, TIMER_SETTINGS) == record.timeout_at
+    assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == record.timeout_at
 
 
 def test_dialog_timers_use_configured_intervals(tmp_path):
@@ -1558,7 +1575,7 @@ def test_dialog_timers_use_configured_intervals(tmp_path):
 def test_dialog_due_for_another_reason_is_not_pinged(after):
     record = confirmed_record(dialog_layout.FLAG_OPTIONS_PING_CALLER)
     record.next_check_at = T0 + after if after > 30 else T0
-    assert pings_due(record, T0 + after, TIMER_SETTINGS) == []
+    assert list_due_keepalive_requests(record, T0 + after, TIMER_SETTINGS) == []
 
 
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
@@ -1587,7 +1604,7 @@ def test_requested_termination_is_due_immediately_in_any_state():
 
 def test_2xx_does_not_change_reason_of_requested_termination(trackers):
     dialog = trackers.create()
-    assert dialog.modify_record(partial(mark_for_termination, now=T0))
+    assert dialog.modify_record(partial(mark_dialog_for_termination, now=T0))
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert (record.end_reason, record.next_check_at) == (EndReason.MI_TERMINATION, WALL_MS // 1_000)
@@ -1597,7 +1614,7 @@ def test_2xx_does_not_change_reason_of_requested_termination(trackers):
 def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     """For a bridged leg of a transfer, the pending work is the next check by a worker."""
     record = DialogRecord(b"call\0tag", state=DialogState.DELETED, ended_ms=T0 * 1000)
-    assert next_check_time(record, T0, TIMER_SETTINGS) == T0 + 7
+    assert next_dialog_timer_deadline(record, T0, TIMER_SETTINGS) == T0 + 7
     assert [is_dialog_removable(encode_dialog_record(record), T0 + now, 7) for now in (6, 7)] == [
         False,
         True,
@@ -1609,7 +1626,7 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
         (dialog_layout.FLAG_HAS_BRIDGE_STATE, 0, 5),
     ):
         record.flags = flag
-        assert next_check_time(record, T0 + 9, at_once) == T0 + due
+        assert next_dialog_timer_deadline(record, T0 + 9, at_once) == T0 + due
         seconds = (timeout_s - 1, timeout_s)
         assert [
             is_dialog_removable(encode_dialog_record(record), T0 + now, 0) for now in seconds

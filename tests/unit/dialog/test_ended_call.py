@@ -7,7 +7,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, encode_dialog_record
-from proxy.dialog.ended_call import build_call_history_entry, encode_call_event, user_at_host
+from proxy.dialog.ended_call import (
+    build_call_history_entry,
+    encode_call_event,
+    extract_user_at_host,
+)
 from proxy.dialog.layout import FLAG_CALLER_ANONYMOUS
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import (
@@ -44,7 +48,12 @@ def test_answered_call_is_stored_once_and_found_by_each_key(
     record.gateways_tried = b"south"
     history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
     body = encode_call_event(record.key, encode_dialog_record(record), 7)
-    parties = user_at_host(caller), user_at_host(callee), source, call_id[:MAX_BYTES_PER_TEXT_FIELD]
+    parties = (
+        extract_user_at_host(caller),
+        extract_user_at_host(callee),
+        source,
+        call_id[:MAX_BYTES_PER_TEXT_FIELD],
+    )
     duration_ms = min(max(talked_ms, 0), 0xFFFF_FFFF)
     event = HistoryEvent(EventKind.CALL, record.created_ms, *parties, gateways=b"south", code=200)
     event = event._replace(duration_ms=duration_ms, node=7)
@@ -93,4 +102,4 @@ def test_event_names_rejecting_party_unless_call_was_answered():
     ],
 )
 def test_address_is_extracted_from_uri(uri, address):
-    assert user_at_host(uri) == address
+    assert extract_user_at_host(uri) == address

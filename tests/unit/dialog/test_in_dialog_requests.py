@@ -17,8 +17,8 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.cseq_shift import (
     allocate_cseq,
-    forwarded_cseq,
-    original_cseq,
+    cseq_before_forwarding,
+    translate_cseq_for_forwarding,
 )
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.local_requests import (
@@ -192,8 +192,8 @@ class Direction:
 
     def forward(self, number: int) -> int:
         """Return the CSeq after forwarding, and check that responses map back to the original."""
-        out = forwarded_cseq(self.payload, LEG_AT, self.to_caller, number)
-        assert original_cseq(self.payload, LEG_AT, self.to_caller, out) == number
+        out = translate_cseq_for_forwarding(self.payload, LEG_AT, self.to_caller, number)
+        assert cseq_before_forwarding(self.payload, LEG_AT, self.to_caller, out) == number
         return out
 
     def send(self, ahead: int = 1) -> int:
@@ -279,8 +279,8 @@ def test_cseq_offset_continues_from_renumbered_invite():
     assert _dialog_record_with_cseq_offset(b"nobody", 5, 9, payload) is None
     assert last_sent_cseq(decode_dialog_record(record.key, payload).callees[0], False) == 9
     for number, sent in ((5, 9), (6, 10), (8, 12)):
-        assert forwarded_cseq(payload, LEG_AT, False, number) == sent
-        assert original_cseq(payload, LEG_AT, False, sent) == number
+        assert translate_cseq_for_forwarding(payload, LEG_AT, False, number) == sent
+        assert cseq_before_forwarding(payload, LEG_AT, False, sent) == number
 
 
 @pytest.mark.parametrize("to_caller", [False, True])
@@ -293,7 +293,9 @@ def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, 
     assert last_sent_cseq(leg, to_caller) == last_received_cseq(leg, not to_caller)
     adjust_cseq_offset_after_transfer(leg, to_caller, last, since)
     payload = encode_dialog_record(DialogRecord(KEY, callees=[leg]))
-    assert [forwarded_cseq(payload, LEG_AT, to_caller, since + n) for n in (0, 1)] == [since, 10]
+    assert [
+        translate_cseq_for_forwarding(payload, LEG_AT, to_caller, since + n) for n in (0, 1)
+    ] == [since, 10]
     assert last_sent_cseq(leg, to_caller) == 9
     assert allocate_cseq(leg, to_caller) == 10
     assert last_sent_cseq(leg, to_caller) == 10

@@ -35,7 +35,7 @@ from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.versions.hlc import HybridClock
 from proxy.versions.record_codec import merge_peer_record
 from tests.support.calls.call_messages import WALL_MS, invite, response
-from workers.control.commands.dialog_base import mark_for_termination
+from workers.control.commands.dialog_base import mark_dialog_for_termination
 
 CODEC = DialogCodec()
 KEY = b"call\0from"
@@ -656,14 +656,14 @@ def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
 def test_node_active_for_sharing_tag_is_responsible(tagged):
     payload = tagged.call().encoded_record
     assert not tagged.one.store.is_owned_by_this_node(payload)
-    tagged.pages[1].set_sharing_tag_state(b"vip", 1, active=True)
+    tagged.pages[1].set_sharing_tag_state(b"vip", 1, is_active=True)
     assert tagged.two.store.is_owned_by_this_node(payload)
     assert not tagged.one.store.is_owned_by_this_node(payload)
     assert tagged.sweep(1, LIFETIME + 1) == DialogState.CONFIRMED_NA
     assert tagged.sweep(2, LIFETIME + 1) == DialogState.DELETED
-    tagged.pages[1].set_sharing_tag_state(b"vip", 2, active=False)
+    tagged.pages[1].set_sharing_tag_state(b"vip", 2, is_active=False)
     assert tagged.sweep(2, LIFETIME + 30) == DialogState.DELETED
-    tagged.pages[0].set_sharing_tag_state(b"vip", 3, active=True)
+    tagged.pages[0].set_sharing_tag_state(b"vip", 3, is_active=True)
     assert tagged.sweep(1, LIFETIME + 30) == 0
 
 
@@ -673,7 +673,7 @@ def test_node_active_for_sharing_tag_is_responsible(tagged):
 def test_call_may_have_its_own_sharing_tag(untagged, tag, is_responsible):
     """A tag that is no longer configured is treated as no tag."""
     payload = untagged.call(tag).encoded_record
-    untagged.pages[1].set_sharing_tag_state(b"vip", 1, active=True)
+    untagged.pages[1].set_sharing_tag_state(b"vip", 1, is_active=True)
     assert [
         node.store.is_owned_by_this_node(payload) for node in (untagged.one, untagged.two)
     ] == is_responsible
@@ -709,7 +709,7 @@ def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, state, due_s):
     elif state == "ended":
         dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
         assert not untagged.two.store.remove_dialog_if_finished(dialog.key)
-    assert state != "wanted" or dialog.modify_record(partial(mark_for_termination, now=wall))
+    assert state != "wanted" or dialog.modify_record(partial(mark_dialog_for_termination, now=wall))
     assert [
         is_dialog_abandoned(dialog.encoded_record, wall + due_s + late) for late in (599, 600)
     ] == [False, True]
@@ -718,9 +718,9 @@ def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, state, due_s):
 def test_active_node_detects_intermediate_failover(tagged):
     payload = tagged.call().encoded_record
     store = tagged.one.store
-    tagged.pages[0].set_sharing_tag_state(b"vip", 5, active=True)
+    tagged.pages[0].set_sharing_tag_state(b"vip", 5, is_active=True)
     since = store.sharing_tag_epoch(payload)
-    tagged.pages[0].set_sharing_tag_state(b"vip", 6, active=False)
-    tagged.pages[0].set_sharing_tag_state(b"vip", 7, active=True)
+    tagged.pages[0].set_sharing_tag_state(b"vip", 6, is_active=False)
+    tagged.pages[0].set_sharing_tag_state(b"vip", 7, is_active=True)
     assert store.is_owned_by_this_node(payload)
     assert store.sharing_tag_epoch(payload) != since

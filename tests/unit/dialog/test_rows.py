@@ -17,7 +17,7 @@ from proxy.dialog import layout
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.opensips_fields import (
     VARIABLE_NAME_FOR_OPENSIPS_DATA,
-    encode_opensips_list,
+    encode_opensips_name_value_pairs,
     parse_opensips_dialog_variables,
     parse_opensips_list,
 )
@@ -28,7 +28,7 @@ from proxy.dialog.rows import (
     OPENSIPS_REQUIRED_FLAGS,
     ascii_only_row,
     dialog_record_from_row,
-    dialog_row,
+    dialog_record_to_sql_row,
     read_last_version_written_by_sipherd,
     read_row_version,
 )
@@ -81,11 +81,11 @@ def confirmed_record(**more: Any) -> DialogRecord:
 
 def round_trip(record: DialogRecord) -> DialogRecord:
     """Convert a record to a row and return the record read back from it."""
-    return dialog_record_from_row(dialog_row(record))
+    return dialog_record_from_row(dialog_record_to_sql_row(record))
 
 
 def test_columns_match_opensips_schema():
-    row = dialog_row(confirmed_record())
+    row = dialog_record_to_sql_row(confirmed_record())
     assert set(row) == {column.name for column in dialog_table.columns}
     assert row["to_tag"] == "to", "the tag of the callee that answered"
     assert (row["caller_cseq"], row["callee_cseq"]) == ("3", "9")
@@ -108,17 +108,17 @@ def test_columns_match_opensips_schema():
     silent = confirmed_record(
         profiles=[], caller=Leg(b"from", socket=LISTENER), callees=[Leg(b"to", socket=LISTENER)]
     )
-    assert "" not in dialog_row(silent).values(), "missing values are NULL"
+    assert "" not in dialog_record_to_sql_row(silent).values(), "missing values are NULL"
     ringing = confirmed_record(
         callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=LISTENER)]
     )
-    assert dialog_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
+    assert dialog_record_to_sql_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
 
 
 def test_long_text_is_truncated_to_column_width():
     record = confirmed_record(from_uri=b"\xff" + b"x" * 300)
     record.callees[1].sdp = b"v=1"
-    row = dialog_row(record)
+    row = dialog_record_to_sql_row(record)
     assert row["from_uri"] == "\ufffd" + "x" * 254
     assert dict(parse_opensips_list(row["vars"]))[b"ucSDP"] == b"v=1", (
         "the SDP of the callee that answered"
@@ -126,7 +126,7 @@ def test_long_text_is_truncated_to_column_width():
     long = b"x" * 400
     sides = {"caller": Leg(long, long, long), "callees": [Leg(long, long, long)]}
     names = dict.fromkeys(("from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"), long)
-    row = dialog_row(
+    row = dialog_record_to_sql_row(
         confirmed_record(key=long + b"\0from", profiles=[(b"n", b"v" * 95)] * 4, **sides, **names)
     )
     for size, columns in (
@@ -138,17 +138,21 @@ def test_long_text_is_truncated_to_column_width():
 
 
 def test_policy_variable_cannot_spoof_version():
-    row = dialog_row(confirmed_record(variables={b"_v": b"0" * 16}))
+    row = dialog_record_to_sql_row(confirmed_record(variables={b"_v": b"0" * 16}))
     assert read_last_version_written_by_sipherd(row) == confirmed_record().version
 
 
 def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
-    assert dialog_row(confirmed_record(profiles=[(b"n", b"a\0")]))["profiles"] == "n#1#a\ufffd|"
+    assert (
+        dialog_record_to_sql_row(confirmed_record(profiles=[(b"n", b"a\0")]))["profiles"]
+        == "n#1#a\ufffd|"
+    )
     record = confirmed_record(variables={})
     record.caller.route_set += b" "
     assert (
         dialog_record_from_row(
-            dialog_row(record) | {"caller_route_set": confirmed_record().caller.route_set}
+            dialog_record_to_sql_row(record)
+            | {"caller_route_set": confirmed_record().caller.route_set}
         )
         == record
     )
@@ -165,7 +169,7 @@ def test_row_round_trip():
 def test_row_round_trip_with_arbitrary_content(contact, uri, name, value, v):
     record = confirmed_record(from_uri=uri, version=v, variables={b"x" + name: value})
     record.caller.contact = contact
-    row = dialog_row(record)
+    row = dialog_record_to_sql_row(record)
     assert all(len(row[column] or "") <= width for column, width in COLUMN_WIDTHS.items())
     for variant in (row, ascii_only_row(row), row | {"vars": memory(row["vars"])}):
         assert dialog_record_from_row(variant) == record
@@ -191,7 +195,9 @@ def test_column_changed_by_opensips_overrides_stored_record():
         "profiles": "caller/b#bob|",
         "flags": (1 << 5) | (1 << 17),
     }
-    dialog_record = dialog_record_from_row(dialog_row(confirmed_record(variables={})) | changed)
+    dialog_record = dialog_record_from_row(
+        dialog_record_to_sql_row(confirmed_record(variables={})) | changed
+    )
     assert dialog_record.variables.pop(VARIABLE_NAME_FOR_OPENSIPS_DATA), (
         "keeps the OpenSIPS-specific data"
     )
@@ -210,7 +216,7 @@ def test_column_changed_by_opensips_overrides_stored_record():
 
 
 def test_row_written_only_by_opensips_is_read():
-    row = dialog_row(confirmed_record()) | {
+    row = dialog_record_to_sql_row(confirmed_record()) | {
         "vars": b"account#1#4711|end_headers#1#X: 1|big#1#%b|cut\\|off#x" % (b"x" * 4_083),
         "caller_contact": "<sip:a@h>;x",
         "callee_contact": "<sip:b@h>",
@@ -240,7 +246,7 @@ def test_row_written_only_by_opensips_is_read():
 
 def test_all_fields_of_opensips_row_are_read():
     names = {"mangled_from_uri": b"sip:1@carrier", "mangled_to_uri": b"sip:2@carrier"}
-    row = dialog_row(confirmed_record(**names)) | {
+    row = dialog_record_to_sql_row(confirmed_record(**names)) | {
         "vars": b"uCSDP#1#v=0 a|ucSDP#1#v=0 b|count#2#many|",
         "flags": 1 << 11,
         "timeout": 0,
@@ -275,7 +281,9 @@ def test_all_fields_of_opensips_row_are_read():
     )
     again = {
         name: kind
-        for name, kind, _ in parse_opensips_dialog_variables(dialog_row(dialog_record)["vars"])
+        for name, kind, _ in parse_opensips_dialog_variables(
+            dialog_record_to_sql_row(dialog_record)["vars"]
+        )
     }
     assert again[b"count"] == again[b"uCSDP"] == b"1", (
         "stored as a string, even if it looks like a number"
@@ -284,7 +292,7 @@ def test_all_fields_of_opensips_row_are_read():
 
 def test_row_values_are_read_up_to_their_limits():
     longest = b"v" * bounds.MAX_DIALOG_SDP_BYTES
-    row = dialog_row(confirmed_record()) | {
+    row = dialog_record_to_sql_row(confirmed_record()) | {
         "flags": 1 << 12,
         "dlg_id": 2**64 - 1,
         "caller_cseq": "-1",
@@ -302,14 +310,14 @@ def test_row_values_are_read_up_to_their_limits():
         "without re-INVITE pings, the stored SDP may be outdated"
     )
     names = [b"n" * size for size in (255, 256)]
-    row["vars"] = encode_opensips_list([(name, b"v") for name in names])
+    row["vars"] = encode_opensips_name_value_pairs([(name, b"v") for name in names])
     assert [*dialog_record_from_row(row).variables] == names[:1]
-    row["vars"] = encode_opensips_list(
+    row["vars"] = encode_opensips_name_value_pairs(
         [(b"all", b"v" * (bounds.MAX_DIALOG_VARIABLES_BYTES - 3)), (b"n", b"")]
     )
     assert [*dialog_record_from_row(row).variables] == [b"all"]
     names = [b"%016d" % number for number in range(256)]
-    row["vars"] = encode_opensips_list([(name, b"") for name in names])
+    row["vars"] = encode_opensips_name_value_pairs([(name, b"") for name in names])
     assert [*dialog_record_from_row(row).variables] == names[:255], (
         "each variable has a size overhead"
     )
@@ -326,25 +334,29 @@ def test_row_values_are_read_up_to_their_limits():
 def test_oversized_variable_does_not_displace_later_ones():
     variables = [(b"big", b"x" * 5_000), (b"n" * 256, b"x" * 3_835), (b"account", b"17")]
     dialog_record = dialog_record_from_row(
-        dialog_row(confirmed_record())
-        | {"vars": encode_opensips_list(variables), "rt_on_hangup": "over"}
+        dialog_record_to_sql_row(confirmed_record())
+        | {"vars": encode_opensips_name_value_pairs(variables), "rt_on_hangup": "over"}
     )
     assert [*dialog_record.variables] == [b"account", VARIABLE_NAME_FOR_OPENSIPS_DATA]
 
 
 def test_plain_row_contains_only_ascii():
-    row = ascii_only_row(dialog_row(confirmed_record(from_uri="sip:jörg@example.com".encode())))
+    row = ascii_only_row(
+        dialog_record_to_sql_row(confirmed_record(from_uri="sip:jörg@example.com".encode()))
+    )
     assert row["from_uri"] == "sip:j?rg@example.com"
 
 
 def test_profiles_are_read_up_to_their_limits():
     pairs = [(b"n" * size, b"v") for size in (31, 32)] + [(b"n", b"v" * size) for size in (96, 97)]
-    row = dialog_row(confirmed_record()) | {
+    row = dialog_record_to_sql_row(confirmed_record()) | {
         "vars": None,
-        "profiles": encode_opensips_list(pairs).decode(),
+        "profiles": encode_opensips_name_value_pairs(pairs).decode(),
     }
     assert dialog_record_from_row(row).profiles == pairs[::2]
-    row["profiles"] = encode_opensips_list([(b"n", b"%d" % number) for number in range(9)]).decode()
+    row["profiles"] = encode_opensips_name_value_pairs(
+        [(b"n", b"%d" % number) for number in range(9)]
+    ).decode()
     assert len(dialog_record_from_row(row).profiles) == 8
     assert dialog_record_from_row(row | {"profiles": "n#1#v|n/s/x#1#v|"}).profiles == [(b"n", b"v")]
 
@@ -373,7 +385,7 @@ def test_profiles_are_read_up_to_their_limits():
     ],
 )
 def test_row_with_values_unsafe_for_sip_messages_is_rejected(hostile):
-    row = dialog_row(confirmed_record()) | {"vars": None}
+    row = dialog_record_to_sql_row(confirmed_record()) | {"vars": None}
     assert dialog_record_from_row(row).state == DialogState.CONFIRMED
     with pytest.raises(CorruptRecord):
         dialog_record_from_row(row | hostile)
@@ -390,11 +402,13 @@ def test_record_embedded_in_vars_is_validated_like_columns():
 
 @given(st.binary(max_size=300))
 def test_arbitrary_bytes_in_vars_are_tolerated(blob):
-    row = dialog_row(confirmed_record())
+    row = dialog_record_to_sql_row(confirmed_record())
     for vars_ in (
         blob,
         b"_v#" + blob,
-        encode_opensips_list([(DIALOG_VAR_FOR_ENCODED_RECORD, b64encode(b"\0\0" + blob))]),
+        encode_opensips_name_value_pairs(
+            [(DIALOG_VAR_FOR_ENCODED_RECORD, b64encode(b"\0\0" + blob))]
+        ),
         b"_v#0000000000000001|" + DIALOG_VAR_FOR_ENCODED_RECORD + b"#" + blob,
         None,
         "text",
@@ -406,7 +420,7 @@ def test_arbitrary_bytes_in_vars_are_tolerated(blob):
 
 @given(st.dictionaries(TEXT.filter(len), TEXT))
 def test_opensips_list_format_round_trip(pairs):
-    assert dict(parse_opensips_list(encode_opensips_list(pairs.items()))) == pairs
+    assert dict(parse_opensips_list(encode_opensips_name_value_pairs(pairs.items()))) == pairs
 
 
 def test_entries_without_name_or_opensips_type_are_skipped():
@@ -414,15 +428,18 @@ def test_entries_without_name_or_opensips_type_are_skipped():
         (b"d", b"2", b"7")
     ]
     numbers = [(b"a", b"-7"), (b"b", b"7x"), (b"c", b"7")]
-    assert encode_opensips_list(numbers, (b"a", b"b")) == b"a#2#-7|b#1#7x|c#1#7|"
+    assert encode_opensips_name_value_pairs(numbers, (b"a", b"b")) == b"a#2#-7|b#1#7x|c#1#7|"
 
 
 @pytest.mark.parametrize("number", [b"-1", b"many"])
 def test_preserved_opensips_values_may_be_malformed(number):
     preserved = [(b"flags", number), (b"module_flags", number), (b"rt_on_answer", b"\xff")]
-    row = dialog_row(
+    row = dialog_record_to_sql_row(
         confirmed_record(
-            flags=0, variables={VARIABLE_NAME_FOR_OPENSIPS_DATA: encode_opensips_list(preserved)}
+            flags=0,
+            variables={
+                VARIABLE_NAME_FOR_OPENSIPS_DATA: encode_opensips_name_value_pairs(preserved)
+            },
         )
     )
     assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (
@@ -433,7 +450,7 @@ def test_preserved_opensips_values_may_be_malformed(number):
     assert (
         VARIABLE_NAME_FOR_OPENSIPS_DATA
         not in dialog_record_from_row(
-            dialog_row(confirmed_record()) | {"module_flags": "0"}
+            dialog_record_to_sql_row(confirmed_record()) | {"module_flags": "0"}
         ).variables
     )
 
@@ -444,13 +461,13 @@ def test_vars_never_exceeds_column_size():
     record.flags, record.caller.sdp = 0, b"s" * 2_000
     for size in range(0, 4_096, 100):
         record.callees[0].sdp = b"s" * size
-        assert len(dialog_row(record)["vars"]) <= MAX_VARS_COLUMN_BYTES
+        assert len(dialog_record_to_sql_row(record)["vars"]) <= MAX_VARS_COLUMN_BYTES
     assert round_trip(record).callees == [Leg(b"t0")], "only the first early leg is kept"
     sizes = set()
     for size in range(40_500, 42_500, 20):  # size of a field that cannot be omitted
         record.transfer_state = b"p" * size
         with suppress(CorruptRecord):
-            sizes.add(len(dialog_row(record)["vars"]))
+            sizes.add(len(dialog_record_to_sql_row(record)["vars"]))
     assert MAX_VARS_COLUMN_BYTES - 50 < max(sizes) <= MAX_VARS_COLUMN_BYTES
 
 
@@ -461,7 +478,7 @@ def test_large_call_is_stored_without_sdp():
         for n in range(bounds.MAX_DIALOG_LEGS)
     ]
     record.callees[0].state = DialogState.EARLY
-    row = dialog_row(record)
+    row = dialog_record_to_sql_row(record)
     assert len(row["vars"]) <= MAX_VARS_COLUMN_BYTES
     dialog_record = dialog_record_from_row(row)
     expected = deepcopy(record)
@@ -472,14 +489,14 @@ def test_large_call_is_stored_without_sdp():
     for leg in record.callees:
         leg.route_set = b"r" * 5_000
     with pytest.raises(CorruptRecord):
-        dialog_row(record)
+        dialog_record_to_sql_row(record)
 
 
 def test_row_rewritten_by_opensips_counts_as_externally_changed():
     """OpenSIPS puts the newest variable first, so SQL no longer finds the version at the start."""
     record = confirmed_record(variables={b"account": b"17"})
-    row = dialog_row(record)
-    rewritten = encode_opensips_list(list(parse_opensips_list(row["vars"]))[::-1])
+    row = dialog_record_to_sql_row(record)
+    rewritten = encode_opensips_name_value_pairs(list(parse_opensips_list(row["vars"]))[::-1])
     assert (read_row_version(row), read_row_version(row | {"vars": rewritten})) == (
         record.version,
         0,
@@ -505,7 +522,7 @@ def test_columns_cleared_by_opensips_are_restored_from_known_record():
     """OpenSIPS clears them on every update unless `db_flush_vals_profiles` is set."""
     record = confirmed_record(variables={b"account": b"17"})
     record.caller.contact = b"sip:" + b"x" * 300  # longer than its column
-    row = dialog_row(record) | {
+    row = dialog_record_to_sql_row(record) | {
         "vars": None,
         "profiles": None,
         "caller_cseq": "30",
@@ -533,7 +550,7 @@ def test_opensips_only_values_are_written_back():
         "flags": 24856 | 1 << 9 | 1 << 20,
         "rt_on_hangup": "over",
     }
-    row = dialog_row(confirmed_record()) | opensips_values
+    row = dialog_record_to_sql_row(confirmed_record()) | opensips_values
     dialog_record = dialog_record_from_row(row)
     assert dialog_record.did == "ca7.b156abf5"
     assert dialog_record.profiles == [(b"all", b""), (b"caller", "jörg".encode()), (b"trunk", b"")]
@@ -544,12 +561,14 @@ def test_opensips_only_values_are_written_back():
     }
     assert variables == {b"units": b"42", b"plan": b"gold|x", b"n": b"7"}
     dialog_record.node, dialog_record.version = 7, 9
-    again = dialog_row(decode_dialog_record(dialog_record.key, encode_dialog_record(dialog_record)))
+    again = dialog_record_to_sql_row(
+        decode_dialog_record(dialog_record.key, encode_dialog_record(dialog_record))
+    )
     assert {name: again[name] for name in opensips_values} == opensips_values | {
         "flags": 24856 & ~(1 << 8) | 1 << 20,
         "vars": again["vars"],
     }
-    assert dialog_row(replace(dialog_record, profiles=[]))["profiles"] is None
+    assert dialog_record_to_sql_row(replace(dialog_record, profiles=[]))["profiles"] is None
     kinds = {
         name: (kind, value) for name, kind, value in parse_opensips_dialog_variables(again["vars"])
     }
@@ -560,7 +579,7 @@ def test_opensips_only_values_are_written_back():
 
 def test_row_written_by_0_1_0_is_read_completely():
     record = confirmed_record(variables={b"account": b"1#7|\\"})
-    row = dialog_row(record)
+    row = dialog_record_to_sql_row(record)
     text = dict(parse_opensips_list(row["vars"]))
     old_vars = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (
         record.version,
@@ -575,7 +594,7 @@ def test_row_written_by_0_1_0_is_read_completely():
 def test_sockets_use_opensips_transport_names():
     record = confirmed_record()
     record.caller.socket = b"192.0.2.9:5060;transport=tcp"
-    row = dialog_row(record)
+    row = dialog_record_to_sql_row(record)
     assert row["caller_sock"] == "tcp:192.0.2.9:5060"
     assert dialog_record_from_row(row | {"vars": None}).caller.socket == record.caller.socket
     dialog_record = dialog_record_from_row(
@@ -586,7 +605,7 @@ def test_sockets_use_opensips_transport_names():
 
 def test_text_columns_may_be_read_as_bytes():
     """Binary columns return bytes, which must not count as an external change."""
-    row = dialog_row(confirmed_record())
+    row = dialog_record_to_sql_row(confirmed_record())
     row |= {name: value.encode() for name, value in row.items() if isinstance(value, str)}
     row["callee_contact"] += b"  "  # CHAR columns are padded with blanks
     assert dialog_record_from_row(row) == round_trip(confirmed_record())
@@ -594,6 +613,7 @@ def test_text_columns_may_be_read_as_bytes():
 
 def test_wrong_column_type_or_encoding_does_not_lose_call():
     dialog_record = dialog_record_from_row(
-        dialog_row(confirmed_record()) | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"}
+        dialog_record_to_sql_row(confirmed_record())
+        | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"}
     )
     assert (dialog_record.callees[1].cseq, dialog_record.caller.contact) == (0, b"sip:?@x")

@@ -318,7 +318,10 @@ def router(
     parsed_carriers = reader.parse_carriers(carriers or [], names)
     rows = [{"ruleid": n, "groupid": "0", "priority": 0, **rule} for n, rule in enumerate(rules)]
     route_table = RouteTable.create_table_file(
-        None, reader.parse_rules(rows, names, parsed_carriers), len(reader.time_recurrences), b"{}"
+        None,
+        reader.parse_rules(rows, names, parsed_carriers),
+        len(reader.routing_rule_time_conditions),
+        b"{}",
     )
     assert not reader.errors, reader.errors
     gateways = {name: Gateway(GatewayEntry(name, f"sip:{name}"), 0) for name in sorted(names)}

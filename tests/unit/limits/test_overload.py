@@ -31,9 +31,9 @@ from proxy.limits.pid_controller import (
     PidControllerState,
     PidGains,
     controller_state_from_drop_rate,
-    run_pid_step,
+    run_pid_controller_step,
 )
-from proxy.limits.rates import is_sampled, sliding_window_count
+from proxy.limits.rates import is_in_sampled_fraction, sliding_window_count
 
 ORDER = (
     REQUEST_KIND_OPTIONS,
@@ -234,8 +234,8 @@ def test_rejection_responses_are_rate_limited():
 def test_kernel_drops_count_as_shed_requests():
     load_shedder = shedder(max_503s_per_s=100.0)
     for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # converges to 90 of 100
-        load_shedder.count_kernel_drops(30)
-        load_shedder.count_kernel_drops(70)
+        load_shedder.add_kernel_drops_to_shed_count(30)
+        load_shedder.add_kernel_drops_to_shed_count(70)
         load_shedder.observe_queue_delay(0.1, 0.1, number * 0.1)
         assert load_shedder.silent_drop_fraction == pytest.approx(silent, abs=1e-4)
     for now in (2.0, 3.0):
@@ -243,7 +243,7 @@ def test_kernel_drops_count_as_shed_requests():
     assert load_shedder.silent_drop_fraction == 0, (
         "at low load, every shed request gets a response again"
     )
-    load_shedder.count_kernel_drops(16)
+    load_shedder.add_kernel_drops_to_shed_count(16)
     load_shedder.observe_queue_delay(0.0, 0.0, 3.1)
     assert load_shedder.silent_drop_fraction == pytest.approx(6 / 16 / 2)
 
@@ -261,18 +261,18 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
     assert load_shedder.drop_if_received_before_ns == 0
     verdicts = []
     for age_ms in (0, 49, 51, 400):
-        load_shedder.check_queueing_delay(10**12 - age_ms * 10**6)
+        load_shedder.flag_message_if_queued_too_long(10**12 - age_ms * 10**6)
         verdicts.append(load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF))
         assert (
             load_shedder.decide_admission(REQUEST_KIND_ESTABLISHED_CALL, 0xFFFFFFFF)
             == VERDICT_ADMIT
         )
     assert verdicts == [VERDICT_ADMIT, VERDICT_ADMIT, VERDICT_REJECT, VERDICT_REJECT]
-    load_shedder.check_queueing_delay(0)  # unknown arrival time
+    load_shedder.flag_message_if_queued_too_long(0)  # unknown arrival time
     assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == VERDICT_ADMIT
     load_shedder.update_max_queueing_age(0.6, 0.6, 10**12)
     for age_ms, verdict in ((450, VERDICT_REJECT), (550, VERDICT_DROP)):
-        load_shedder.check_queueing_delay(10**12 - age_ms * 10**6)
+        load_shedder.flag_message_if_queued_too_long(10**12 - age_ms * 10**6)
         assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0xFFFFFFFF) == verdict
     load_shedder.update_max_queueing_age(0.0, 0.0, 10**12)
     assert not load_shedder.is_message_too_old_to_serve
@@ -355,7 +355,7 @@ LOADS = st.floats(0, 1)
 def test_ten_percent_overload_adds_2_5_percent_drop_rate_per_second():
     state, rates = PidControllerState(), []
     for _ in range(4):
-        rate, state = run_pid_step(PidGains(), 0.5, 0.6, state)
+        rate, state = run_pid_controller_step(PidGains(), 0.5, 0.6, state)
         rates.append(rate)
     assert rates == [250, 500, 750, 1000]
 
@@ -363,34 +363,36 @@ def test_ten_percent_overload_adds_2_5_percent_drop_rate_per_second():
 def test_load_below_the_target_drops_nothing_and_causes_no_windup():
     state = PidControllerState(-0.01)  # left from a slight earlier overload
     for _ in range(1000):
-        rate, state = run_pid_step(PidGains(), 0.9, 0.1, state)
+        rate, state = run_pid_controller_step(PidGains(), 0.9, 0.1, state)
         assert rate == 0
-    assert run_pid_step(PidGains(), 0.5, 1.0, state)[0] == 1250
+    assert run_pid_controller_step(PidGains(), 0.5, 1.0, state)[0] == 1250
 
 
 def test_second_gain_is_proportional_and_third_is_derivative():
     assert (
-        run_pid_step(PidGains(0.0, -50.0, 0.0), 0.5, 0.7, PidControllerState(-0.3, -0.1))[0]
+        run_pid_controller_step(
+            PidGains(0.0, -50.0, 0.0), 0.5, 0.7, PidControllerState(-0.3, -0.1)
+        )[0]
         == 1_000
     )
     gains = PidGains(0.0, 0.0, -100.0)
-    rate, state = run_pid_step(gains, 0.5, 0.6, PidControllerState())
-    assert (rate, run_pid_step(gains, 0.5, 0.6, state)[0]) == (1_000, 0)
+    rate, state = run_pid_controller_step(gains, 0.5, 0.6, PidControllerState())
+    assert (rate, run_pid_controller_step(gains, 0.5, 0.6, state)[0]) == (1_000, 0)
 
 
 def test_controller_recovers_at_once_from_dropping_everything():
     state = PidControllerState()
     for _ in range(1000):
-        rate, state = run_pid_step(PidGains(), 0.1, 1.0, state)
+        rate, state = run_pid_controller_step(PidGains(), 0.1, 1.0, state)
     assert rate == DROP_RATE_100_PERCENT
-    assert run_pid_step(PidGains(), 0.5, 0.4, state)[0] < DROP_RATE_100_PERCENT
+    assert run_pid_controller_step(PidGains(), 0.5, 0.4, state)[0] < DROP_RATE_100_PERCENT
 
 
 @given(st.lists(LOADS, max_size=60), LOADS, st.floats(-1e6, 1e6), st.floats(-1e6, 1e6))
 def test_drop_rate_stays_in_range_for_any_gains(loads, target, ki, kp):
     state = PidControllerState()
     for load in loads:
-        rate, state = run_pid_step(PidGains(ki, kp, 0.0), target, load, state)
+        rate, state = run_pid_controller_step(PidGains(ki, kp, 0.0), target, load, state)
         assert 0 <= rate <= DROP_RATE_100_PERCENT
 
 
@@ -398,13 +400,18 @@ def test_a_controller_settles_where_the_load_is_on_target():
     """The load follows what is admitted; the offered load is twice the target."""
     state, rate = PidControllerState(), 0
     for _ in range(200):
-        rate, state = run_pid_step(PidGains(), 0.5, 1.0 - rate / DROP_RATE_100_PERCENT, state)
+        rate, state = run_pid_controller_step(
+            PidGains(), 0.5, 1.0 - rate / DROP_RATE_100_PERCENT, state
+        )
     assert abs(rate - DROP_RATE_100_PERCENT / 2) < 200
 
 
 def test_restarted_timekeeper_resumes_the_current_drop_rate():
     gains = PidGains()
-    assert run_pid_step(gains, 0.5, 0.5, controller_state_from_drop_rate(gains, 4000))[0] == 4000
+    assert (
+        run_pid_controller_step(gains, 0.5, 0.5, controller_state_from_drop_rate(gains, 4000))[0]
+        == 4000
+    )
     assert (
         controller_state_from_drop_rate(PidGains(0.0), 4000)
         == controller_state_from_drop_rate(PidGains(25.0), 4000)
@@ -431,14 +438,16 @@ def test_previous_interval_is_weighted_by_its_remaining_overlap(previous, curren
 def test_a_share_is_spread_evenly(first, part, whole):
     """Any run of consecutive numbers admits the given fraction, give or take a few."""
     run = 500
-    admitted = sum(is_sampled(number, part, whole) for number in range(first, first + run))
+    admitted = sum(
+        is_in_sampled_fraction(number, part, whole) for number in range(first, first + run)
+    )
     assert abs(admitted - run * min(part / whole, 1)) <= 4
 
 
 def test_full_share_admits_all_and_zero_share_none():
-    assert all(is_sampled(number, 7, 7) for number in range(1000))
-    assert not any(is_sampled(number, 0, 7) for number in range(1000))
-    assert is_sampled(2**32 - 1, 2**32 - 1, 2**32 - 1)
+    assert all(is_in_sampled_fraction(number, 7, 7) for number in range(1000))
+    assert not any(is_in_sampled_fraction(number, 0, 7) for number in range(1000))
+    assert is_in_sampled_fraction(2**32 - 1, 2**32 - 1, 2**32 - 1)
 
 
 def test_algorithm_names_are_case_insensitive_and_accept_the_old_alias():

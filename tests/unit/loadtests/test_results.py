@@ -9,8 +9,8 @@ import pytest
 from loadtests.results.charts import PerSecondStats, Timeline, draw_timeline, percentile
 from loadtests.results.resource_samples import (
     ResourceSample,
+    compute_rise_of_trend_line,
     growth_in_second_half_of_run,
-    least_squares_growth,
 )
 
 
@@ -53,18 +53,18 @@ def sample(at: float, **memory: int) -> ResourceSample:
 
 def test_growth_of_a_straight_line():
     points = [(float(at), 100.0 + 2 * at) for at in range(50)]
-    assert least_squares_growth(points) == pytest.approx(98)
-    assert least_squares_growth([(at, -value) for at, value in points]) == pytest.approx(-98)
+    assert compute_rise_of_trend_line(points) == pytest.approx(98)
+    assert compute_rise_of_trend_line([(at, -value) for at, value in points]) == pytest.approx(-98)
 
 
 def test_noise_around_a_constant_is_not_growth():
     points = [(float(at), 100.0 + (-1) ** at) for at in range(100)]
-    assert abs(least_squares_growth(points)) < 0.5
+    assert abs(compute_rise_of_trend_line(points)) < 0.5
 
 
 def test_growth_is_zero_with_too_few_points():
-    assert least_squares_growth([]) == 0
-    assert least_squares_growth([(1.0, 5.0)]) == 0
+    assert compute_rise_of_trend_line([]) == 0
+    assert compute_rise_of_trend_line([(1.0, 5.0)]) == 0
 
 
 def test_growth_uses_the_second_half_and_only_continuous_processes():

@@ -21,7 +21,7 @@ from proxy.registrar.record import (
     find_contact_offset,
     format_q,
     highest_replication_version,
-    next_cleanup_time,
+    next_binding_cleanup_time,
 )
 from proxy.shm.layout import COUNT_INCREMENT_PER_UNREGISTERED_AOR
 from proxy.shm.location_table import LocationTable
@@ -109,7 +109,7 @@ def test_round_trip(stored):
     assert highest_replication_version(payload, len(stored)) == max(
         b.replication_version for b in stored
     )
-    assert next_cleanup_time(payload, len(stored)) == min(map(due, stored))
+    assert next_binding_cleanup_time(payload, len(stored)) == min(map(due, stored))
     units = sum(not b.flags & TOMBSTONE_FLAG for b in stored)
     assert count_bindings_without_tombstones(payload, len(stored)) == (
         units or COUNT_INCREMENT_PER_UNREGISTERED_AOR
@@ -267,4 +267,7 @@ def test_permanent_binding_is_counted_and_never_expires():
     binding, two = phone(), phone()
     two.expires_at = 0
     payload = encode_bindings([binding, two])
-    assert (count_live_bindings(payload, 2, 1_999), next_cleanup_time(payload, 2)) == (2, 2_000)
+    assert (count_live_bindings(payload, 2, 1_999), next_binding_cleanup_time(payload, 2)) == (
+        2,
+        2_000,
+    )

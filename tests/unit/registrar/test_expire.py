@@ -162,7 +162,7 @@ def test_edits_give_up_after_repeated_conflicts(registrar):
     for change in (
         lambda: put(registrar),
         lambda: registrar.editor.remove_contact(AOR, b"sip:a@h1", NOW, NOW * 1000),
-        lambda: registrar.editor.set_unresponsive(AOR, b"sip:a@h1", True, NOW * 1000),
+        lambda: registrar.editor.set_contact_unresponsive(AOR, b"sip:a@h1", True, NOW * 1000),
         lambda: registrar.editor.remove_push_token(AOR, b"fcm  1", NOW * 1000),
         lambda: registrar.editor.remove_aor(AOR, NOW * 1000),
     ):

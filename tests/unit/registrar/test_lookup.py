@@ -79,14 +79,14 @@ def test_only_one_flow_per_instance_is_tried_at_a_time(registrar):
 
 def test_unresponsive_contact_is_tried_last(registrar):
     registrar.register(b"Contact: <sip:a@h1>, <sip:b@h2>;q=0")
-    assert registrar.editor.set_unresponsive(AOR, b"sip:a@h1", True, NOW * 1000)
-    assert not registrar.editor.set_unresponsive(AOR, b"sip:c@h3", True, NOW * 1000)
+    assert registrar.editor.set_contact_unresponsive(AOR, b"sip:a@h1", True, NOW * 1000)
+    assert not registrar.editor.set_contact_unresponsive(AOR, b"sip:c@h3", True, NOW * 1000)
     assert uris(registrar, "INVITE") == [b"sip:b@h2", b"sip:a@h1"]
     for expires in (b"60", b"0"):  # another phone registers and unregisters
         registrar.register(b"Contact: <sip:d@h4>;q=0.5;expires=" + expires, call_id=b"c" + expires)
     assert uris(registrar, "INVITE") == [b"sip:b@h2", b"sip:a@h1"]
     for call_id in (b"c1@phone", b"rebooted"):
-        registrar.editor.set_unresponsive(AOR, b"sip:a@h1", True, NOW * 1000)
+        registrar.editor.set_contact_unresponsive(AOR, b"sip:a@h1", True, NOW * 1000)
         registrar.register(b"Contact: <sip:a@h1>", cseq=2, call_id=call_id)
         assert uris(registrar, "INVITE") == [b"sip:a@h1", b"sip:b@h2"]
 
@@ -95,7 +95,7 @@ def test_unresponsive_flow_is_not_tried_first(registrar):
     for number in (1, 2):
         flow = b"Contact: <sip:a@h%d>;reg-id=%d" % (number, number) + INSTANCE
         registrar.register(flow, cseq=number)
-    registrar.editor.set_unresponsive(AOR, b"sip:a@h2", True, NOW * 1000)
+    registrar.editor.set_contact_unresponsive(AOR, b"sip:a@h2", True, NOW * 1000)
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
     assert (target.uri, target.fallback_outbound_flow.uri) == (b"sip:a@h1", b"sip:a@h2")
 
@@ -127,12 +127,14 @@ def test_targets_are_filtered_by_allowed_methods(registrar, method, expected):
 
 def test_allow_header_cache_is_limited(registrar):
     rules, largest_size = registrar.rules, 0
-    invite = rules.allowed_methods(b"INVITE")
+    invite = rules.allow_header_to_method_mask(b"INVITE")
     fields = vars(rules).values() if hasattr(rules, "__dict__") else gc.get_referents(rules)
     (cache,) = (field for field in fields if isinstance(field, dict))
-    assert rules.allowed_methods(b"INVITE".ljust(MAX_MEMOIZED_INPUT_BYTES + 1)) == invite
+    assert (
+        rules.allow_header_to_method_mask(b"INVITE".ljust(MAX_MEMOIZED_INPUT_BYTES + 1)) == invite
+    )
     assert cache == {b"INVITE": invite}
     for number in range(1_100):
-        assert rules.allowed_methods(b"INVITE,X%d" % number) & invite
+        assert rules.allow_header_to_method_mask(b"INVITE,X%d" % number) & invite
         largest_size = max(largest_size, len(cache))
     assert largest_size == 1_024

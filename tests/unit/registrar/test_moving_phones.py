@@ -177,7 +177,9 @@ def test_eviction_order_at_max_contacts(registrar, when_full, phones, left, paus
         line = contact(int(number)) + b";expires=%d" % (600 * int(number))
         call = {"call_id": call_id.encode(), "cseq": later + 1}
         if pause:  # marking a contact unresponsive does not refresh it
-            registrar.editor.set_unresponsive(AOR, URI1[:-1] + b"2", True, (NOW + later) * 1_000)
+            registrar.editor.set_contact_unresponsive(
+                AOR, URI1[:-1] + b"2", True, (NOW + later) * 1_000
+            )
         result = registrar.register(line, **call, now=NOW + pause * later)
     assert "".join(chr(uri[-1]) for uri in registrar.contacts()) == left
     full = (503, b"Retry-After: 7\r\n", AOR)

@@ -36,7 +36,7 @@ class Round:
         sent = []
         for _ in range(round(seconds * 10)):
             self.now_ms += 100
-            now = self.pings.due_pings(self.now_ms, INTERVAL, share, shares, b"c@us")
+            now = self.pings.collect_due_pings(self.now_ms, INTERVAL, share, shares, b"c@us")
             sent += now
             for datagram, address, _ in now:
                 if responding is not True and responding != address.host:

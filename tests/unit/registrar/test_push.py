@@ -258,7 +258,7 @@ def test_unresponsive_push_contact_keeps_its_q_and_is_marked_lost(phones, expect
     phones.register(contact(more=expected), EXPIRES)
     (awake,) = lookup(phones.table, AOR, "INVITE", NOW)
     uri = b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
-    assert phones.editor.set_unresponsive(AOR, uri, True, NOW * 1_000 + 5)
+    assert phones.editor.set_contact_unresponsive(AOR, uri, True, NOW * 1_000 + 5)
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
     assert (target.q, target.push_notification_data) == (
         awake.q,

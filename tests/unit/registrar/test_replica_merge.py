@@ -190,11 +190,11 @@ def test_delta_record_is_restored_only_from_matching_strings(a, b, noise):
     delta = CODEC.encode_delta(a, CODEC.hash_static_fields(a))
     assert CODEC.is_valid_body(delta)
     assert CODEC.highest_replication_version(delta) == CODEC.highest_replication_version(a)
-    assert CODEC.expand_delta(delta, a) == a
-    assert CODEC.expand_delta(a, b) is a
-    assert CODEC.expand_delta(delta, b) in (None, a)
-    assert CODEC.expand_delta(delta, noise) is None
-    assert CODEC.expand_delta(delta, None) is None
+    assert CODEC.rebuild_record_from_delta(delta, a) == a
+    assert CODEC.rebuild_record_from_delta(a, b) is a
+    assert CODEC.rebuild_record_from_delta(delta, b) in (None, a)
+    assert CODEC.rebuild_record_from_delta(delta, noise) is None
+    assert CODEC.rebuild_record_from_delta(delta, None) is None
     assert not CODEC.is_valid_body(delta[:-1])
     assert not CODEC.is_valid_body(delta + b"x")
 
@@ -204,8 +204,8 @@ def test_random_delta_record_never_restores_to_an_invalid_record(noise):
     local = encode_bindings([binding()])
     for body in (b"\2" + noise, b"\2\1" + bytes(2) + (72).to_bytes(4, "little") + noise[:64]):
         if CODEC.is_valid_body(body):
-            assert CODEC.expand_delta(body, local) is None or CODEC.is_valid_body(
-                CODEC.expand_delta(body, local)
+            assert CODEC.rebuild_record_from_delta(body, local) is None or CODEC.is_valid_body(
+                CODEC.rebuild_record_from_delta(body, local)
             )
 
 
@@ -216,11 +216,13 @@ def test_refresh_is_encoded_as_a_delta_record():
     assert CODEC.hash_static_fields(local) == CODEC.hash_static_fields(remote)
     delta = CODEC.encode_delta(remote, CODEC.hash_static_fields(remote))
     assert len(delta) == 8 + 2 * 56 + 8
-    assert CODEC.expand_delta(delta, local) == remote
+    assert CODEC.rebuild_record_from_delta(delta, local) == remote
     moved = encode_bindings([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
     assert CODEC.hash_static_fields(moved) != CODEC.hash_static_fields(local)
     assert (
-        CODEC.expand_delta(CODEC.encode_delta(moved, CODEC.hash_static_fields(moved)), local)
+        CODEC.rebuild_record_from_delta(
+            CODEC.encode_delta(moved, CODEC.hash_static_fields(moved)), local
+        )
         is None
     )
 
@@ -245,7 +247,7 @@ def test_wrong_string_lengths_are_detected_on_restore():
     delta = bytearray(CODEC.encode_delta(local, CODEC.hash_static_fields(local)))
     delta[8 + 38] = 200  # the length of the contact
     assert CODEC.is_valid_body(bytes(delta))
-    assert CODEC.expand_delta(bytes(delta), local) is None
+    assert CODEC.rebuild_record_from_delta(bytes(delta), local) is None
 
 
 def test_unreadable_record_loses_the_merge():

@@ -51,7 +51,7 @@ def collect(collector: TombstoneCollector, settled: int, limit: int = 10 * CAPAC
     """Tick the collector until it is idle; return the number of records removed."""
     removed = 0
     for _ in range(200):
-        removed += collector.scan_next_batch(settled, limit)
+        removed += collector.delete_excess_in_next_batch(settled, limit)
     return removed
 
 
@@ -81,7 +81,7 @@ def test_oldest_tombstones_are_removed_next(table):
         add_tombstone(table, number)
     collector = TombstoneCollector(table)
     # The first scan collects ages and the second removes.
-    assert [collector.scan_next_batch(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
+    assert [collector.delete_excess_in_next_batch(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
     assert collector.deleted_before_replication_count == 10
     assert versions(table) == list(range(11, SHARE + 11))
     for number in range(SHARE + 11, SHARE + 21):  # add more, then scan in small steps
@@ -95,16 +95,22 @@ def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     for number in range(1, SHARE + 11):
         add_tombstone(table, number)
     collector = TombstoneCollector(table)
-    collector.scan_next_batch(0, 10 * CAPACITY), collector.scan_next_batch(0, SHARE // 2)
+    (
+        collector.delete_excess_in_next_batch(0, 10 * CAPACITY),
+        collector.delete_excess_in_next_batch(0, SHARE // 2),
+    )
     assert collector.is_scanning
     for number in versions(table):
         key = b"gone%d@x" % number
         table.commit(key, table.read_with_cas_token(key)[1], None, 0, 0)
-    assert (collector.scan_next_batch(0, 1), collector.is_scanning) == (0, False)
+    assert (collector.delete_excess_in_next_batch(0, 1), collector.is_scanning) == (0, False)
     for first in (1, 101):
         for number in range(first, first + SHARE + 2):
             add_tombstone(table, number)
-    assert [collector.scan_next_batch(0, 10 * CAPACITY) for _ in range(2)] == [0, SHARE + 4]
+    assert [collector.delete_excess_in_next_batch(0, 10 * CAPACITY) for _ in range(2)] == [
+        0,
+        SHARE + 4,
+    ]
     assert versions(table) == list(range(103, SHARE + 103))
 
 
@@ -119,7 +125,11 @@ def test_last_free_slots_are_reserved_for_registrations(table):
     for number in range(ALL - 5, CAPACITY - 5):
         register(table, number)
     collect(collector, settled=0)
-    assert (versions(table), collector.scan_next_batch(0, 1), collector.is_scanning) == (
+    assert (
+        versions(table),
+        collector.delete_excess_in_next_batch(0, 1),
+        collector.is_scanning,
+    ) == (
         [],
         0,
         False,
@@ -148,7 +158,7 @@ def test_record_changed_during_the_scan_is_kept(table):
     live.replication_version, live.origin_node = 1, 7
     assert commit_bindings(table, b"gone1@x", cas_token, [live])
     collector.table = TableOverride(table, scan=lambda *_: scan)  # a stale scan result
-    assert collector.scan_next_batch(2, 10) == 0
+    assert collector.delete_excess_in_next_batch(2, 10) == 0
     assert table.count_aors_and_bindings() == (1, 1)
 
 

@@ -79,7 +79,7 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
         lambda node: node.register(contact(C1), b"User-Agent: new", cseq=2),
         lambda node: node.register(contact(C1), b"Expires: 0", cseq=2),
         lambda node: node.editor.add_binding(AOR, Binding(C1), NOW, NOW * 1_000),
-        lambda node: node.editor.set_unresponsive(AOR, C1, True, NOW * 1_000),
+        lambda node: node.editor.set_contact_unresponsive(AOR, C1, True, NOW * 1_000),
         lambda node: node.editor.remove_contact(AOR, C1, NOW, NOW * 1_000),
         lambda node: node.editor.remove_contact(AOR, C2, NOW, NOW * 1_000),
         lambda node: node.editor.remove_aor(AOR, NOW * 1_000),
@@ -128,7 +128,7 @@ def test_wildcard_removal_leaves_one_tombstone(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     node.editor.remove_contact(AOR, C1, NOW, NOW * 1_000)
     # a tombstone cannot be marked unresponsive
-    assert not node.editor.set_unresponsive(AOR, C1, True, NOW * 1_000)
+    assert not node.editor.set_contact_unresponsive(AOR, C1, True, NOW * 1_000)
     assert node.register(b"Contact: *", b"Expires: 0").status == 500  # RFC 3261 §10.3-6
     node.register(b"Contact: *", b"Expires: 0", call_id=b"rebooted")
     assert [(binding.contact, binding.origin_node) for binding in node.bindings()] == [(b"*", 7)]

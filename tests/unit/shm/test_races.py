@@ -45,7 +45,7 @@ from proxy.shm.nonce_table import NONCE_ACCEPTED, NONCE_REPLAYED, NonceTable
 from proxy.shm.outbox import EventOutbox, UndeliveredEvent
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.profile_counts import ProfileCountTracker
+from proxy.shm.profile_counts import DialogProfileCountChangeDetector
 from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import REQUEST_ADMITTED, REQUEST_REJECTED, RateLimitTable
@@ -376,11 +376,11 @@ def join(member: bytes) -> Action:
 
 
 def sign(twin: int) -> Action:
-    return lambda table: table.record_use(7, 5_000, 1, twin, 5)
+    return lambda table: table.check_and_record_nonce_count(7, 5_000, 1, twin, 5)
 
 
 def begin(row: int) -> Action:
-    return lambda integers: PeriodicTaskCoordinator(integers, row).try_begin_run(
+    return lambda integers: PeriodicTaskCoordinator(integers, row).try_begin_task_run(
         b"sweep", 1_000, 5_000, lambda row: True
     )
 
@@ -415,7 +415,9 @@ def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm,
     for pipes, *results in interleavings(
         lambda: RateLimitTable.create(None, 4, TIMING), ask, ask, 10
     ):
-        counted = pipes.recently_admitted_count(pipes.find_pipe_offset(b"trunk"), algorithm, now_ms)
+        counted = pipes.recently_admitted_count(
+            pipes.find_limiter_offset(b"trunk"), algorithm, now_ms
+        )
         assert (results.count(REQUEST_ADMITTED), counted, ask(pipes)) == (1, 1, REQUEST_REJECTED)
 
 
@@ -519,7 +521,7 @@ def test_concurrent_reader_sees_the_old_or_the_new_state(case, reads_first):
 
 
 def known_groups(table: DialogProfileTable) -> Callable[[], Any]:
-    counts, reported = ProfileCountTracker(table), {}
+    counts, reported = DialogProfileCountChangeDetector(table), {}
 
     def observe() -> dict[bytes, int]:
         reported.update(counts.changed_dialog_counts())
@@ -666,11 +668,11 @@ def test_skipped_change_entry_is_written_again(key):
             access_number, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64")
         )
         table_changes = [
-            *reader.encode_unread_changes(9, 0),
-            *reader.encode_unread_changes(9, STALLED_WRITER_TIMEOUT_MS),
+            *reader.read_next_changes(9, 0),
+            *reader.read_next_changes(9, STALLED_WRITER_TIMEOUT_MS),
         ]
         other.resume()
-        assert [*table_changes, *reader.encode_unread_changes(9, STALLED_WRITER_TIMEOUT_MS)] == [
+        assert [*table_changes, *reader.read_next_changes(9, STALLED_WRITER_TIMEOUT_MS)] == [
             make_change_log_entry(5, key)
         ]
         assert not reader.has_missed_changes
@@ -688,7 +690,7 @@ def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
             for number in range(64):
                 ring.append_change(1, b"%d" % number)
                 if number < 60:
-                    changes += reader.encode_unread_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
+                    changes += reader.read_next_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
 
         writer = ChangeLogRingBuffer.from_shared_memory(ring.arena)
         arena = interrupted(writer, ("",), access_number)
@@ -697,7 +699,7 @@ def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
         if arena.left > 0:
             break
         for number in range(64, 70):
-            changes += reader.encode_unread_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
+            changes += reader.read_next_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
         assert reader.has_missed_changes or len({change.key for change in changes}) == 65
     assert access_number > 4
 

@@ -13,7 +13,7 @@ from proxy.sip.address import (
     parse_hostport_with_uri_params,
     uncached_address_from_sockaddr,
 )
-from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
+from proxy.sip.socket_names import convert_from_opensips_socket_name, to_opensips_socket
 
 
 def test_ipv4_address_is_parsed():
@@ -188,6 +188,6 @@ def test_invalid_uri_target_gives_none(reach):
     ],
 )
 def test_listener_names_convert_to_and_from_opensips_socket_names(reach, name):
-    assert from_opensips_socket(name) == reach
+    assert convert_from_opensips_socket_name(name) == reach
     assert to_opensips_socket(reach) == name or not reach
     assert to_opensips_socket(b"192.0.2.1:5061;transport=tls;flow=1f") == b"tls:192.0.2.1:5061"

@@ -9,7 +9,7 @@ import pytest
 from proxy.sip.digest_client import MAX_CHALLENGES, DigestClient, parse_challenge
 from proxy.sip.message import Message
 from proxy.sip.message import parse as parse_message
-from workers.testing.policy_kit import md5
+from tests.support.sip.wire import md5_hex_digest
 
 # RFC 7616 §3.9.1
 HEAD = (
@@ -109,8 +109,8 @@ def test_challenge_without_qop_uses_the_rfc_2069_form():
     params = respond_to('Digest realm="a \\"b\\"", nonce="n", opaque=""')
     assert (params[b"realm"], params[b"opaque"]) == (b'a "b"', b"")
     assert {*params} == {*b"username realm nonce uri response algorithm opaque".split()}
-    ha1, ha2 = md5('Mufasa:a "b":Circle of Life'), md5("GET:/dir/index.html")
-    assert params[b"response"].decode() == md5(f"{ha1}:n:{ha2}")
+    ha1, ha2 = md5_hex_digest('Mufasa:a "b":Circle of Life'), md5_hex_digest("GET:/dir/index.html")
+    assert params[b"response"].decode() == md5_hex_digest(f"{ha1}:n:{ha2}")
     assert respond_to('Digest realm="r", nonce="n", algorithm=MD5-sess')[b"cnonce"] == CNONCE
 
 

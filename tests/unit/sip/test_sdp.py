@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.sip.message import parse
-from proxy.sip.sdp import extract_sdp, parse_message_sdp, with_sdp
+from proxy.sip.sdp import copy_message_with_sdp, extract_sdp, parse_message_sdp
 
 SDP = (
     b"v=0\r\no=- 1 1 IN IP4 10.0.0.1\r\ns=-\r\nc=IN IP4 10.0.0.1\r\nt=0 0\r\na=sendonly\r\n"
@@ -48,11 +48,11 @@ def message(kind: bytes, body: bytes, length: bytes = b"Content-Length"):
 def test_sdp_is_replaced_in_place(kind, frame, length):
     original = message(kind, frame % SDP, length)
     assert extract_sdp(original) == SDP
-    other = with_sdp(parse(original.data + b"beyond its length"), b"v=0\r\n")
+    other = copy_message_with_sdp(parse(original.data + b"beyond its length"), b"v=0\r\n")
     assert extract_sdp(other) == b"v=0\r\n"
     assert other.data[other.body_start : other.body_end] == frame % b"v=0\r\n"
     assert other.content_length == len(frame % b"v=0\r\n")
-    assert with_sdp(other, SDP).data == original.data
+    assert copy_message_with_sdp(other, SDP).data == original.data
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from tests.support.workers.child_fixtures import lines, log, tokyo  # noqa: F401
 from workers.storage import key_value_mirror, record_store
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.documents import (
-    compute_document_version,
+    compute_location_document_version,
     decode_location_document,
     encode_location_document,
     has_newer_contact_change,
@@ -67,7 +67,7 @@ def users_in(server: Server) -> set[str]:
     for key, document in server.primary.documents.items():
         record = decode_location_document(document)
         assert record is not None
-        assert read_document_version(document) == compute_document_version(record)
+        assert read_document_version(document) == compute_location_document_version(record)
         if any(not binding.flags & TOMBSTONE_FLAG for binding in decode_bindings(record)):
             users.add(key.partition(b"@")[0].decode())
     return users
@@ -362,7 +362,7 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     binding.expires_at = 1_797_741_000
     record = encode_bindings([binding])
     version, text, ends_at = encode_location_document(
-        record, compute_document_version(record), 7_200
+        record, compute_location_document_version(record), 7_200
     )
     assert text.startswith(
         b'{"version":"%s","contacts":{"sip:alice@192.0.2.7":"2026-12-20T04:30:00Z"}' % version

@@ -13,7 +13,7 @@ from proxy.storage.provisioned import (
     MAX_BIGINT,
     RECORD_KEY_COLUMNS,
     SYNC_BUCKET_COUNT,
-    ProvisionedRecordState,
+    ProvisionedRecordVersionAndChecksums,
     ProvisioningChecksumIndex,
     combine_checksums,
     initial_record_version,
@@ -31,18 +31,20 @@ from proxy.storage.row_messages import (
     ProvisionedRecord,
     decode_database_sync_message,
     encode_checksum_announcement,
+    encode_database_sync_response,
     encode_sync_request,
-    encode_sync_response,
     table_names_hash,
 )
 
 ALICE = record_id_for_key("subscriber", ["alice", "example.com"])
 
 
-def index_with(*states: tuple[int, ProvisionedRecordState]) -> ProvisioningChecksumIndex:
+def index_with(
+    *states: tuple[int, ProvisionedRecordVersionAndChecksums],
+) -> ProvisioningChecksumIndex:
     index = ProvisioningChecksumIndex(DEFAULT_REPLICATED_TABLES)
     for number, state in states:
-        index.set_record_state("subscriber", number, state)
+        index.set_record_version_and_checksums("subscriber", number, state)
     return index
 
 
@@ -54,12 +56,12 @@ def test_change_gets_a_higher_version_regardless_of_clocks():
 def test_nodes_pick_the_same_of_two_concurrent_changes():
     one, two = next_record_version(7, 1, 0), next_record_version(7, 257, 0)
     assert one != two
-    assert index_with((ALICE, ProvisionedRecordState(one, 5, 5))).needs_update(
-        "subscriber", ALICE, two, 6
-    ) == (two > one)
-    assert index_with((ALICE, ProvisionedRecordState(two, 6, 6))).needs_update(
-        "subscriber", ALICE, one, 5
-    ) == (one > two)
+    assert index_with(
+        (ALICE, ProvisionedRecordVersionAndChecksums(one, 5, 5))
+    ).should_accept_peer_record("subscriber", ALICE, two, 6) == (two > one)
+    assert index_with(
+        (ALICE, ProvisionedRecordVersionAndChecksums(two, 6, 6))
+    ).should_accept_peer_record("subscriber", ALICE, one, 5) == (one > two)
 
 
 def test_any_change_beats_initial_rows_and_among_those_the_lowest_node_wins():
@@ -74,35 +76,43 @@ def test_any_change_beats_initial_rows_and_among_those_the_lowest_node_wins():
 
 
 def test_nodes_with_the_same_rows_have_equal_digests():
-    one = index_with((ALICE, ProvisionedRecordState(3, 7, 7)))
+    one = index_with((ALICE, ProvisionedRecordVersionAndChecksums(3, 7, 7)))
     other = index_with(
-        (ALICE, ProvisionedRecordState(1, 5, 5)), (9, ProvisionedRecordState(2, 4, 4))
+        (ALICE, ProvisionedRecordVersionAndChecksums(1, 5, 5)),
+        (9, ProvisionedRecordVersionAndChecksums(2, 4, 4)),
     )
     assert one.overall_checksum != other.overall_checksum
     assert [*other.differing_buckets(one.bucket_checksums, 0)] == sorted({ALICE >> 51, 9 >> 51})
     # this database stores it differently
-    other.set_record_state("subscriber", ALICE, ProvisionedRecordState(8, 7, 6))
+    other.set_record_version_and_checksums(
+        "subscriber", ALICE, ProvisionedRecordVersionAndChecksums(8, 7, 6)
+    )
     # removed; the other node never had it
-    other.set_record_state("subscriber", 9, ProvisionedRecordState(5, 0, 0))
+    other.set_record_version_and_checksums(
+        "subscriber", 9, ProvisionedRecordVersionAndChecksums(5, 0, 0)
+    )
     assert one.overall_checksum == other.overall_checksum
 
 
 def test_buckets_differ_by_record_key_and_content():
     one = index_with(
-        (1, ProvisionedRecordState(1, 5, 5)),
-        (2, ProvisionedRecordState(1, 6, 6)),
-        (MAX_BIGINT, ProvisionedRecordState(1, 7, 7)),
+        (1, ProvisionedRecordVersionAndChecksums(1, 5, 5)),
+        (2, ProvisionedRecordVersionAndChecksums(1, 6, 6)),
+        (MAX_BIGINT, ProvisionedRecordVersionAndChecksums(1, 7, 7)),
     )
-    other = index_with((1, ProvisionedRecordState(1, 5, 5)), (3, ProvisionedRecordState(1, 6, 6)))
+    other = index_with(
+        (1, ProvisionedRecordVersionAndChecksums(1, 5, 5)),
+        (3, ProvisionedRecordVersionAndChecksums(1, 6, 6)),
+    )
     differences = [[*one.differing_buckets(other.bucket_checksums, first)] for first in (0, 1)]
     assert differences == [[0, SYNC_BUCKET_COUNT - 1], [SYNC_BUCKET_COUNT - 1]]
 
 
 def test_database_normalization_is_not_a_change():
     records = index_with(
-        (1, ProvisionedRecordState(1, 5, 6)),
-        (2, ProvisionedRecordState(1, 5, 6)),
-        (3, ProvisionedRecordState(1, 5, 6)),
+        (1, ProvisionedRecordVersionAndChecksums(1, 5, 6)),
+        (2, ProvisionedRecordVersionAndChecksums(1, 5, 6)),
+        (3, ProvisionedRecordVersionAndChecksums(1, 5, 6)),
     )
     assert records.changed_record_ids("subscriber", range(1, 6), {1: 6, 2: 5, 4: 9}) == [2, 3, 4]
 
@@ -115,11 +125,13 @@ def test_row_checksums_add_up_within_column_range_even_if_equal():
 
 
 def test_identical_record_is_not_requested_again():
-    assert not index_with((ALICE, ProvisionedRecordState(3, 7, 7))).needs_update(
-        "subscriber", ALICE, 99, 7
-    )
+    assert not index_with(
+        (ALICE, ProvisionedRecordVersionAndChecksums(3, 7, 7))
+    ).should_accept_peer_record("subscriber", ALICE, 99, 7)
     later = [
-        index_with((ALICE, ProvisionedRecordState(3, 7, 7))).needs_update("subscriber", ALICE, v, 6)
+        index_with(
+            (ALICE, ProvisionedRecordVersionAndChecksums(3, 7, 7))
+        ).should_accept_peer_record("subscriber", ALICE, v, 6)
         for v in (3, 4)
     ]
     assert later == [False, True]
@@ -170,7 +182,7 @@ def test_each_number_is_in_one_bucket():
 
 
 def test_messages_round_trip():
-    sums = index_with((ALICE, ProvisionedRecordState(3, 7, 7))).bucket_checksums
+    sums = index_with((ALICE, ProvisionedRecordVersionAndChecksums(3, 7, 7))).bucket_checksums
     mark = table_names_hash(DEFAULT_REPLICATED_TABLES)
     rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
     record = ProvisionedRecord("t", ["Alice ", "example.com", "", "5060", "udp"], 3, 7, rows)
@@ -185,7 +197,7 @@ def test_messages_round_trip():
         mark,
         (SYNC_BUCKET_COUNT - 1, sums),
     )
-    assert decode_database_sync_message(encode_sync_response(mark, response)) == (
+    assert decode_database_sync_message(encode_database_sync_response(mark, response)) == (
         ROW_SYNC_RESPONSE,
         mark,
         response,
@@ -203,7 +215,7 @@ def test_values_are_sent_in_a_form_that_databases_accept():
         {"t": ["a", "b", "c"]}, [ProvisionedRecord("t", [7], MAX_BIGINT, MAX_BIGINT, [row])], 0
     )
     plain = ["2026-01-02 03:04:05", "0.50", "a\ufffd"]
-    assert decode_database_sync_message(encode_sync_response(1, sent))[2].records == [
+    assert decode_database_sync_message(encode_database_sync_response(1, sent))[2].records == [
         ("t", ["7"], MAX_BIGINT, MAX_BIGINT, [plain])
     ]
 
@@ -215,14 +227,16 @@ def test_values_are_sent_in_a_form_that_databases_accept():
         b"\1",
         b"\x07" + bytes(40),
         b"\x07"
-        + encode_sync_response(1, DatabaseSyncResponse({}, [], 0))[1:],  # of a later version
+        + encode_database_sync_response(1, DatabaseSyncResponse({}, [], 0))[
+            1:
+        ],  # of a later version
         encode_sync_request(
             1, 0, ProvisioningChecksumIndex(DEFAULT_REPLICATED_TABLES).bucket_checksums
         )[:-8],
         b"\3" + bytes(8) + b"[]",
         b"\3" + bytes(8) + b'{"columns": [], "rows": [], "next": 0}',
         *(
-            encode_sync_response(
+            encode_database_sync_response(
                 1, DatabaseSyncResponse({"t": ["a"]}, [ProvisionedRecord(table, [], *said)], 0)
             )
             for table, *said in (

@@ -14,7 +14,12 @@ from sqlalchemy.dialects import mysql
 
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.contact_id import INT63_MASK, contact_id, contact_ids, legacy_contact_id
+from proxy.registrar.contact_id import (
+    INT63_MASK,
+    compute_opensips_contact_ids,
+    contact_id,
+    legacy_contact_id,
+)
 from proxy.registrar.layout import FLAG_BEHIND_NAT, TOMBSTONE_FLAG
 from proxy.registrar.opensips_fields import (
     NO_OPENSIPS_DATA,
@@ -37,9 +42,9 @@ from proxy.registrar.rows import (
     COLUMN_WIDTHS,
     LocationRowReader,
     ascii_only_row,
-    location_row,
+    binding_to_location_row,
+    parse_binding_version,
     parse_kv_store,
-    read_kv_store_version,
     truncate_to_column_width,
 )
 from proxy.registrar.tombstones import make_binding_tombstone, make_bindings_for_wildcard_contact
@@ -104,7 +109,7 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     binding.reg_id, binding.origin_node, binding.expires_at = number, flags, number
     binding.modified_at = min(version // BINDING_VERSION_TICKS_PER_SECOND or 100, 2**32 - 1)
     binding.optional_fields = {b"since": b"99", texts[5][:255]: texts[6]}
-    row = location_row(AOR, binding, 7, as_time)
+    row = binding_to_location_row(AOR, binding, 7, as_time)
     assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS rejects NUL"
     assert row["kv_store"].isascii()
     assert extract_opensips_data(row) == NO_OPENSIPS_DATA, (
@@ -118,8 +123,8 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     assert all(str(value).isascii() for value in plain.values())
     assert reader().read_binding(plain) == (AOR, binding)
     assert (
-        read_kv_store_version(row["kv_store"])
-        == read_kv_store_version(plain["kv_store"])
+        parse_binding_version(row["kv_store"])
+        == parse_binding_version(plain["kv_store"])
         == version
     )
 
@@ -128,7 +133,7 @@ def test_row_matches_the_opensips_format():
     binding = Fresh.binding()
     binding.received, binding.flags, binding.cseq = b"203.0.113.1:99", FLAG_BEHIND_NAT, 2**31
     binding.socket, binding.instance, binding.origin_node = b"192.0.2.1:5060", b"<urn:1>", 2
-    assert location_row(AOR, binding, 7, as_time) == {
+    assert binding_to_location_row(AOR, binding, 7, as_time) == {
         "contact_id": 7,
         "username": "alice",
         "domain": "example.com",
@@ -150,13 +155,15 @@ def test_row_matches_the_opensips_format():
         "kv_store": '{"_v":"0000000000000005","_on":"2"}',
     }
     binding.allowed_methods_mask = 2**32 - 2
-    assert location_row(AOR, binding, 7, as_time)["methods"] == 2**31 - 2, "the column is signed"
+    assert binding_to_location_row(AOR, binding, 7, as_time)["methods"] == 2**31 - 2, (
+        "the column is signed"
+    )
     columns = {name: location_table.c[name].type.length for name in COLUMN_WIDTHS}
     assert columns == {**COLUMN_WIDTHS, "contact": None}
 
 
 def test_row_without_a_domain():
-    row = location_row(b"alice", Fresh.binding(), 7, as_time)
+    row = binding_to_location_row(b"alice", Fresh.binding(), 7, as_time)
     assert (row["domain"], reader().read_aor(row)) == (None, b"alice")
     without_domains = LocationRowReader(b"default.example", int, is_domain_column_used=False)
     assert without_domains.read_aor(row) == b"alice@default.example"
@@ -167,15 +174,18 @@ def test_row_without_a_domain():
     ("flags", "stored_flags"), [(0x3FFF, 0x7FFE), (0x4000, 0), (2**31 - 1, 0x7FFE)]
 )
 def test_row_flags_never_mark_a_contact_as_removed(flags, stored_flags):
-    old_row = location_row(AOR, Fresh.binding(), 7, as_time) | {"flags": flags}
+    old_row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time) | {"flags": flags}
     assert reader().read_binding(old_row)[1].flags == stored_flags
     binding = Fresh.binding()
     binding.flags = 2 * flags & 0xFFFF
-    assert reader().read_binding(location_row(AOR, binding, 7, as_time))[1].flags == stored_flags
+    assert (
+        reader().read_binding(binding_to_location_row(AOR, binding, 7, as_time))[1].flags
+        == stored_flags
+    )
 
 
 def test_row_domain_ignores_case_and_a_trailing_dot():
-    row = location_row(AOR, Fresh.binding(), 7, as_time)
+    row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time)
     user, _, domain = AOR.decode().partition("@")
     others = {"username": user, "domain": f"{domain.upper()}.", "kv_store": None}
     assert reader().read_aor({**row, **others}) == AOR
@@ -183,7 +193,7 @@ def test_row_domain_ignores_case_and_a_trailing_dot():
 
 @pytest.mark.parametrize("key", [b"a@b@c", b"tel:+49", b"example.com", b"\xff\xfe@x", b"u" * 250])
 def test_every_aor_round_trips(key):
-    row = location_row(key, Fresh.binding(), 7, as_time)
+    row = binding_to_location_row(key, Fresh.binding(), 7, as_time)
     assert reader().read_aor(row) == key
     assert "@" not in (row["domain"] or "")
 
@@ -203,7 +213,7 @@ ODD_TEXTS += [json.dumps({"_st": 5, "_la": later}) for later in ("{", '{"a":1}',
 @given(st.lists(st.text(max_size=50), max_size=1))
 @example(ODD_TEXTS)
 def test_reader_tolerates_any_kv_store_content(texts):
-    row = location_row(AOR, Fresh.binding(), 7, as_time)
+    row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time)
     row |= {"methods": "x", "q": None, "cseq": None, "expires": -5, "last_modified": "-5"}
     for row["kv_store"] in texts:
         _, binding = reader().read_binding(row)
@@ -232,7 +242,7 @@ def test_reader_tolerates_any_kv_store_content(texts):
 )
 def test_any_column_content_is_converted_to_a_value(column, values):
     field = {"expires": "expires_at", "methods": "allowed_methods_mask"}.get(column, column)
-    row = location_row(AOR, Fresh.binding(), 7, as_time)
+    row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time)
     converted = [
         getattr(reader().read_binding({**row, column: value})[1], field) for value, _ in values
     ]
@@ -241,7 +251,7 @@ def test_any_column_content_is_converted_to_a_value(column, values):
 
 @pytest.mark.parametrize("user", ["", "alice@"])
 def test_opensips_row_for_a_contact_behind_nat(user):
-    row = location_row(AOR, Fresh.binding(), 7, as_time)
+    row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time)
     row |= {"kv_store": None, "domain": None, "flags": 4}  # flags that only OpenSIPS uses
     flagged = reader().read_binding({**row, "cflags": "OTHER NAT"})[1]
     assert flagged.flags == FLAG_BEHIND_NAT
@@ -275,22 +285,30 @@ def test_a_tombstone_removes_what_is_older():
 
 
 def test_contact_ids_are_unique_and_in_range():
-    ids = set(contact_ids(b"a@b", [(b"sip:%d" % n, b"") for n in range(1_000)]))
+    ids = set(compute_opensips_contact_ids(b"a@b", [(b"sip:%d" % n, b"") for n in range(1_000)]))
     ids |= {contact_id(b"a@b%d" % n, b"sip:1") for n in range(1_000)}
     ids |= {contact_id(b"a@", b"bsip:1"), contact_id(b"a@b", b"sip:1", b"call")}
     assert len(ids) == 2_002
     assert all(0 < row_id <= INT63_MASK for row_id in ids)
     assert (
-        len({row_id >> 14 for row_id in contact_ids(b"a@b", [(b"sip:1", b""), (b"x", b"")])}) == 1
+        len(
+            {
+                row_id >> 14
+                for row_id in compute_opensips_contact_ids(b"a@b", [(b"sip:1", b""), (b"x", b"")])
+            }
+        )
+        == 1
     )
 
 
 def test_colliding_contacts_get_distinct_ids():
     """Both contacts hash to the highest per-user contact number."""
-    last, first = contact_ids(b"a@b", [(b"sip:13085", b""), (b"sip:38488", b"")])
+    last, first = compute_opensips_contact_ids(b"a@b", [(b"sip:13085", b""), (b"sip:38488", b"")])
     assert (last & 0x3FFF, first & 0x3FFF) == (0x3FFF, 0)
     assert last >> 14 == first >> 14
-    assert len(set(contact_ids(b"a@b", [(b"sip:1", b"")] * 3))) == 3, "flows may share a contact"
+    assert len(set(compute_opensips_contact_ids(b"a@b", [(b"sip:1", b"")] * 3))) == 3, (
+        "flows may share a contact"
+    )
 
 
 @pytest.mark.parametrize(
@@ -312,13 +330,13 @@ def test_opensips_hash_treats_bytes_as_signed():
 
 
 def test_optional_fields_written_by_earlier_versions_are_read():
-    row = location_row(AOR, Fresh.binding(), 7, as_time)
+    row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time)
     row["kv_store"] = row["kv_store"][:-1] + r',"_la":"\u0005since\n\u00001790000000"}'
     assert reader().read_binding(row)[1].optional_fields == {b"since": b"1790000000"}
     binding = Fresh.binding()
     binding.optional_fields = {b"since": b"1790000000", b"name": "Jürgen".encode()}
     assert (
-        reader().read_binding(location_row(AOR, binding, 7, as_time))[1].optional_fields
+        reader().read_binding(binding_to_location_row(AOR, binding, 7, as_time))[1].optional_fields
         == binding.optional_fields
     )
 
@@ -327,7 +345,7 @@ def test_changes_made_by_opensips_take_precedence():
     """OpenSIPS rewrites kv_store in key order and puts its new values in the columns."""
     binding = Fresh.binding(b"sip:a@b", version=7 << 40)
     binding.q, binding.received, binding.user_agent = 333, b"192.0.2.1:5060", b"Desk\0"
-    row = location_row(AOR, binding, 7, as_time)
+    row = binding_to_location_row(AOR, binding, 7, as_time)
     assert reader().read_binding(row)[1].q == 333
     assert reader().read_binding(row | {"q": 0.35})[1].q == 350
     summer_time = {"last_modified": "3700"}
@@ -347,14 +365,14 @@ def test_changes_made_by_opensips_take_precedence():
     )
     assert loaded.user_agent == b"Desk\0"
     long = Fresh.binding(b"sip:" + b"a" * 20_000)
-    row = location_row(AOR, long, 7, as_time)
+    row = binding_to_location_row(AOR, long, 7, as_time)
     assert reader().read_binding(row)[1].contact == long.contact
     assert reader().read_binding(row | {"contact": "sip:moved"})[1].contact == b"sip:moved"
 
 
 def test_opensips_only_columns_are_preserved():
     cache = OpensipsColumnCache()
-    row = location_row(AOR, Fresh.binding(), 7, as_time)
+    row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time)
     assert (row["q"], row["flags"], row["cflags"]) == (0.5, 0, None)
     opensips_values = {
         "attr": "floor=2",
@@ -362,10 +380,10 @@ def test_opensips_only_columns_are_preserved():
         "flags": 4,
         "kv_store": '{"color":7}',
     }
-    cache.store_row(AOR, row | opensips_values)
+    cache.cache_opensips_only_columns(AOR, row | opensips_values)
     binding = Fresh.binding()
     binding.flags = FLAG_BEHIND_NAT
-    again = location_row(AOR, binding, 7, as_time)
+    again = binding_to_location_row(AOR, binding, 7, as_time)
     cache.restore_rows(AOR, [again])
     assert {name: again[name] for name in ("attr", "cflags", "flags")} == {
         name: opensips_values[name] for name in ("attr", "cflags", "flags")
@@ -376,20 +394,25 @@ def test_opensips_only_columns_are_preserved():
     assert extract_opensips_data(row | {"flags": 4}).flags_column == 0, (
         "sipherd 0.1.0 used these flags itself"
     )
-    for forget in (lambda: cache.discard_aor(AOR), lambda: cache.store_row(AOR, row)):
-        cache.store_row(AOR, row | opensips_values)
+    for forget in (
+        lambda: cache.discard_aor(AOR),
+        lambda: cache.cache_opensips_only_columns(AOR, row),
+    ):
+        cache.cache_opensips_only_columns(AOR, row | opensips_values)
         forget()
-        another = location_row(AOR, binding, 7, as_time)
+        another = binding_to_location_row(AOR, binding, 7, as_time)
         cache.restore_rows(AOR, [another])
         assert another["attr"] is None
 
 
 def test_each_contact_keeps_its_own_columns():
     cache = OpensipsColumnCache()
-    rows = [location_row(AOR, Fresh.binding(b"sip:%d" % n), n, as_time) for n in range(3)]
+    rows = [
+        binding_to_location_row(AOR, Fresh.binding(b"sip:%d" % n), n, as_time) for n in range(3)
+    ]
     for row in rows:
-        cache.store_row(AOR, row | {"attr": row["contact"]})
-    cache.store_row(AOR, rows[2] | {"attr": ""})
+        cache.cache_opensips_only_columns(AOR, row | {"attr": row["contact"]})
+    cache.cache_opensips_only_columns(AOR, rows[2] | {"attr": ""})
     cache.restore_rows(AOR, rows)
     assert [row["attr"] for row in rows] == ["sip:0", "sip:1", None]
 
@@ -406,11 +429,11 @@ def test_each_contact_keeps_its_own_columns():
 def test_only_values_set_by_opensips_are_restored_to_a_row(opensips_values, flags, end):
     cache, binding = OpensipsColumnCache(), Fresh.binding()
     binding.flags = flags
-    row = location_row(AOR, binding, 7, as_time)
-    cache.store_row(AOR, row | {"kv_store": None} | opensips_values)
+    row = binding_to_location_row(AOR, binding, 7, as_time)
+    cache.cache_opensips_only_columns(AOR, row | {"kv_store": None} | opensips_values)
     binding.flags = 0
     # an earlier write with other flags
-    cache.restore_rows(AOR, [location_row(AOR, binding, 7, as_time)])
+    cache.restore_rows(AOR, [binding_to_location_row(AOR, binding, 7, as_time)])
     again = dict(row)
     cache.restore_rows(AOR, [again])
     assert again["kv_store"].endswith(end)
@@ -420,7 +443,7 @@ def test_only_values_set_by_opensips_are_restored_to_a_row(opensips_values, flag
 
 def test_foreign_kv_store_keys_are_distinguished_from_ours():
     opensips_values = {"color": 7, "_mood": "calm", "xcontact": "b"}
-    row = location_row(AOR, Fresh.binding(), 7, as_time)
+    row = binding_to_location_row(AOR, Fresh.binding(), 7, as_time)
     row["kv_store"] = json.dumps({"_on": "1", "_fl": "0", "_callid": "c", **opensips_values})
     assert extract_opensips_data(row).kv_store_entries == opensips_values
 
@@ -451,7 +474,7 @@ def test_value_that_a_column_would_alter_is_also_stored_in_kv_store(value, is_wh
     assert text.encode() == value or not is_whole
     binding = Fresh.binding()
     binding.user_agent = value
-    row = location_row(AOR, binding, 7, as_time)
+    row = binding_to_location_row(AOR, binding, 7, as_time)
     for column in (text, text.rstrip(" ")):
         assert reader().read_binding(row | {"user_agent": column})[1].user_agent == value
     assert "\\u0000" not in row["kv_store"]
@@ -461,7 +484,7 @@ def test_value_that_a_column_would_alter_is_also_stored_in_kv_store(value, is_wh
 def test_a_phone_without_q_has_none_in_its_row():
     binding = Fresh.binding()
     binding.q = -1
-    row = location_row(AOR, binding, 7, as_time)
+    row = binding_to_location_row(AOR, binding, 7, as_time)
     assert "_q" not in row["kv_store"]
     empty = ("methods", "sip_instance", "socket", "path", "received", "cflags")
     assert (row["q"], *(row[name] for name in empty)) == (-1.0, *[None] * 6)

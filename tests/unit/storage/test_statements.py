@@ -21,7 +21,7 @@ from proxy.storage.statements import DIALOG_VERSION_COLUMN, LOCATION_VERSION_COL
 
 DIALECT = "sqlite"
 NEW = 7
-WRITES = (statements.upsert_unless_older, statements.delete_row_unless_newer)
+WRITES = (statements.build_upsert_keeping_newer_row, statements.delete_row_unless_newer)
 
 
 def marked(version: int | str) -> str:
@@ -105,7 +105,7 @@ def test_upsert_never_replaces_a_newer_row(database, existing, is_replaced):
     row |= {"contact_id": 1, "username": "alice", "contact": "sip:b", "expires": 99, "q": 1}
     row |= {"callid": "c", "cseq": 1, "flags": 0, "user_agent": "", "last_modified": "2026"}
     database.execute(
-        statements.upsert_unless_older(LOCATION_VERSION_COLUMN, DIALECT),
+        statements.build_upsert_keeping_newer_row(LOCATION_VERSION_COLUMN, DIALECT),
         {**row, "kv_store": marked(NEW)},
     )
     assert column(database, "expires") == [99 if is_replaced else 50]
@@ -160,7 +160,9 @@ def test_permanent_rows_are_not_expired(database):
     (expired,) = database.execute(statements.select_expired_contacts(), {"now": 100})
     assert expired.contact_id == 1
     for identity in range(4):
-        database.execute(statements.delete_expired_contact(), {"identity": identity, "now": 100})
+        database.execute(
+            statements.build_delete_for_expired_contact(), {"identity": identity, "now": 100}
+        )
     assert column(database, "contact_id") == [0, 2, 3]
 
 

@@ -250,7 +250,7 @@ def test_no_state_leaks_between_connections(settings: TlsSettings) -> None:
     assert other[0].decrypt(other[1].encrypt(b"other")) == b"other"
     assert other[1].decrypt(other[0].encrypt(b"answer")) == b"answer"
     leaving = after_handshake(context)
-    encrypted = leaving[1].encrypt(b"bye") + leaving[1].close_notify()
+    encrypted = leaving[1].encrypt(b"bye") + leaving[1].build_close_notify_alert()
     assert (leaving[0].decrypt(encrypted + b"and more"), leaving[0].is_peer_closed) == (
         b"bye",
         True,
@@ -394,7 +394,7 @@ def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
         source = from_ring(server.workers.messages[0][0])
         phone.settimeout(0.2)
         with pytest.raises(TimeoutError):
-            phone.unwrap()  # sends close_notify and waits for the server's
+            phone.unwrap()  # sends build_close_notify_alert and waits for the server's
         server.run_iterations()
         phone.settimeout(5)
         server.send(source, RESPONSE % (1, 1))
@@ -494,7 +494,7 @@ def test_close_notify_right_after_the_handshake_is_handled(settings: TlsSettings
     with harness(transport=TLS, tls=settings, proxies=proxies) as server, server.connect() as below:
         below.sendall(b"PROXY TCP4 127.0.0.9 127.0.0.1 40001 5061\r\n")
         phone = before_last_handshake_message(server, below)
-        below.sendall(phone.encrypt(RESPONSE % (1, 1)) + phone.close_notify())
+        below.sendall(phone.encrypt(RESPONSE % (1, 1)) + phone.build_close_notify_alert())
         server.run_iterations(2)
         ((source, data),) = server.workers.messages
         assert (source.hostport, source.transport) == (b"127.0.0.9:40001", TLS)

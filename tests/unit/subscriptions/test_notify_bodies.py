@@ -13,8 +13,8 @@ from proxy.registrar.binding import Binding
 from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notify_bodies import (
     build_dialog_info_element,
+    build_dialog_info_party_xml,
     dialog_info_document,
-    identity_and_target_xml,
 )
 from proxy.subscriptions.subscriptions import (
     EVENT_FIELD,
@@ -45,7 +45,7 @@ def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
 
 @pytest.mark.parametrize(("uri", "display_name"), [(b"sip:102@x", "102"), (b"sip:102@", "")])
 def test_display_name_is_user_part_unless_uri_is_truncated(uri, display_name):
-    assert identity_and_target_xml(uri).startswith(
+    assert build_dialog_info_party_xml(uri).startswith(
         f'<identity display="{display_name}">{uri.decode()}</identity>'
     )
 

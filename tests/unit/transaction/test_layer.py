@@ -432,7 +432,7 @@ def test_a_terminated_transaction_does_nothing_more():
     assert bench.empty
     assert bench.user.releases == 1
     assert not bench.respond(200)
-    assert not bench.layer.run_transition(server, TRANSPORT_ERROR, None, 0.0)
+    assert not bench.layer.apply_event_to_state_machine(server, TRANSPORT_ERROR, None, 0.0)
     client = bench.call()
     for _ in range(2):
         bench.layer.abandon_transaction(client)
@@ -465,8 +465,8 @@ def test_a_transport_failure_is_reported_once(method, status, events):
     client = bench.call(method)
     if status:
         bench.receive(response_message(status, method))
-    bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
-    bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
+    bench.layer.apply_event_to_state_machine(client, TRANSPORT_ERROR, None, 0.0)
+    bench.layer.apply_event_to_state_machine(client, TRANSPORT_ERROR, None, 0.0)
     assert bench.user.events == [(event, 0.0) for event in events]
     assert nonzero_counters(bench) == {}, "a transport error is not counted as a timeout"
     assert bench.empty
@@ -479,7 +479,7 @@ def test_server_transport_error_is_reported_before_the_final_response(method, st
     server = bench.serve(method)
     if status:
         bench.respond(status, method)
-    assert bench.layer.run_transition(server, TRANSPORT_ERROR, None, 0.0)
+    assert bench.layer.apply_event_to_state_machine(server, TRANSPORT_ERROR, None, 0.0)
     assert (bench.user.events, len(bench.layer.server_transactions)) == ([("transport", 0.0)], left)
 
 

@@ -13,7 +13,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import (
-    CredentialInvalidation,
+    CacheInvalidationRequest,
     apply_credential_invalidation,
     invalidate_peer_credentials,
 )
@@ -81,7 +81,7 @@ class ProvisioningChangeApplier(CommandGroup):
         for user, domain in names:
             apply_credential_invalidation(
                 self._process_context,
-                CredentialInvalidation(user, domain, is_user_deleted=False, issued_at_ms=0),
+                CacheInvalidationRequest(user, domain, is_user_deleted=False, issued_at_ms=0),
             )
         for user, domain in changes.removed_users:
             self._remove_bindings(user, domain)

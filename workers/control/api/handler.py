@@ -29,7 +29,7 @@ from workers.control.api.requests import (
     parse_record_id,
 )
 from workers.control.commands import CommandRegistry
-from workers.provisioning.problems import ApiProblem, invalid_value_problem, make_http_409_error
+from workers.provisioning.problems import ApiProblem, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -48,7 +48,7 @@ ResultT = TypeVar("ResultT")
 StatusAndBody = tuple[HTTPStatus, RecordJson | None]
 
 
-class WriteResult(NamedTuple):
+class DatabaseWriteResult(NamedTuple):
     """The outcome of a write request on one database.
 
     It counts the records created and deleted. After a PUT, `record` is the record as stored.
@@ -101,7 +101,7 @@ class RequestHandler:
     def _dispatch(self, request: h11.Request, body: bytes) -> StatusAndBody:
         headers = dict(request.headers)
         if b"if-match" in headers:  # ignoring it would overwrite what the client wants to protect
-            raise invalid_value_problem(
+            raise make_invalid_value_error(
                 ("If-Match",), "is not supported, because records have no entity tags"
             )
         if request.method == b"PATCH":
@@ -162,14 +162,14 @@ class RequestHandler:
 
     def _store_and_apply_changes(
         self, write: WriteRequest, record_id: str = ""
-    ) -> list[WriteResult]:
+    ) -> list[DatabaseWriteResult]:
         """Write a provisioning request to every database, and wait until the running server on this
         node uses the new data.
 
         Return one result per database that was written. `record_id` is the id from the request's
         URL, if it has one.
         """
-        changes, results = ChangedRecords(), list[WriteResult]()
+        changes, results = ChangedRecords(), list[DatabaseWriteResult]()
         # A standby gets the changes from its primary.
         numbers = [number for number, item in enumerate(self._databases) if not item.is_standby()]
         try:
@@ -203,7 +203,7 @@ class RequestHandler:
         write: WriteRequest,
         record_id: str,
         changes: ChangedRecords,
-        results: list[WriteResult],
+        results: list[DatabaseWriteResult],
     ) -> None:
         """Execute a provisioning write on each of `databases`, in one transaction each.
 
@@ -230,7 +230,7 @@ class RequestHandler:
 
     def _store_in_database(
         self, write: WriteRequest, record_id: str, changes: ChangedRecords, connection: Connection
-    ) -> WriteResult:
+    ) -> DatabaseWriteResult:
         new_store = partial(self._api_resource_type.store_class, connection, self._config, changes)
         store = new_store()
         if write.is_create_only and store.get(record_id) is not None:
@@ -240,7 +240,7 @@ class RequestHandler:
         created = store.put(write.records_to_put)
         # A store may hold a snapshot of its table, so read the result through a new one.
         record = new_store().get(record_id) if write.records_to_put and record_id else None
-        return WriteResult(created, deleted, record)
+        return DatabaseWriteResult(created, deleted, record)
 
     def _apply_changes_to_running_server(self, changes: ChangedRecords) -> None:
         try:

@@ -15,7 +15,7 @@ from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST
 from workers.provisioning.problems import (
     ApiProblem,
     FieldPath,
-    invalid_value_problem,
+    make_invalid_value_error,
     problem_from_validation_error,
 )
 from workers.provisioning.resources import API_RESOURCES_BY_NAME, ApiResource
@@ -80,10 +80,10 @@ def parse_record_id(target: ResolvedApiPath, config: Config) -> str:
         try:
             values.append(parameter.type_adapter.validate_python(unquote(segment, errors="strict")))
         except UnicodeDecodeError:
-            raise invalid_value_problem((parameter.name,), "is not UTF-8") from None
+            raise make_invalid_value_error((parameter.name,), "is not UTF-8") from None
         except ValidationError:
             reason = f'is malformed; an example is "{parameter.example}"'
-            raise invalid_value_problem((parameter.name,), reason) from None
+            raise make_invalid_value_error((parameter.name,), reason) from None
     path = (target.resource.path_parameters[0].name,)
     return _canonical_id(target.resource, "/".join(values), path, config)
 
@@ -94,17 +94,17 @@ def parse_paging(query: str) -> tuple[str, int]:
     values = dict(pairs)
     for name in values:
         if name not in ("after", "limit"):
-            raise invalid_value_problem((name,), "is not a query parameter; use after and limit")
+            raise make_invalid_value_error((name,), "is not a query parameter; use after and limit")
         if sum(name == given_name for given_name, _ in pairs) > 1:
-            raise invalid_value_problem((name,), "is given more than once")
+            raise make_invalid_value_error((name,), "is given more than once")
     after, limit = values.get("after", ""), values.get("limit", str(DEFAULT_PAGE_SIZE))
     if len(after) > MAX_CURSOR_CHARS or "\0" in after:
-        raise invalid_value_problem(
+        raise make_invalid_value_error(
             ("after",), "must be the value of `next` from the previous page"
         )
     is_number = limit.isascii() and limit.isdecimal() and len(limit) < 10
     if not is_number or not 1 <= int(limit) <= MAX_PAGE_SIZE:
-        raise invalid_value_problem(("limit",), f"must be an integer from 1 to {MAX_PAGE_SIZE}")
+        raise make_invalid_value_error(("limit",), f"must be an integer from 1 to {MAX_PAGE_SIZE}")
     return after, int(limit)
 
 
@@ -114,7 +114,7 @@ def parse_put(
     """Parse and validate a provisioning PUT request, and return the write that it asks for."""
     condition = headers.get(b"if-none-match")
     if condition not in (None, b"*"):
-        raise invalid_value_problem(
+        raise make_invalid_value_error(
             ("If-None-Match",), "must be *, because records have no entity tags"
         )
     fields = _load_json(body)
@@ -130,7 +130,7 @@ def parse_batch(resource: ApiResource, body: bytes, config: Config) -> WriteRequ
     """
     batch: Any = _validate(resource.patch_request_model, _load_json(body))
     if len(batch.put) + len(batch.delete) > MAX_RECORDS_PER_BATCH_REQUEST:
-        raise invalid_value_problem(
+        raise make_invalid_value_error(
             (), f"put and delete may have {MAX_RECORDS_PER_BATCH_REQUEST:,} entries in total"
         )
     write = WriteRequest()
@@ -153,7 +153,7 @@ def _reject_duplicates(ids: Iterable[tuple[str, FieldPath]]) -> None:
     seen = set()
     for record_id, path in ids:
         if record_id in seen:
-            raise invalid_value_problem(path, f"{record_id} occurs more than once")
+            raise make_invalid_value_error(path, f"{record_id} occurs more than once")
         seen.add(record_id)
 
 
@@ -161,7 +161,7 @@ def _canonical_id(resource: ApiResource, record_id: str, path: FieldPath, config
     try:
         return resource.store_class.normalize_record_id(record_id, config)
     except ValueError as error:
-        raise invalid_value_problem(path, str(error)) from None
+        raise make_invalid_value_error(path, str(error)) from None
 
 
 def _load_json(body: bytes) -> Any:

@@ -34,7 +34,7 @@ from workers.control.commands.command import (
     command,
 )
 from workers.control.commands.dialog_base import DialogCommandBase
-from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 
 _BAD_REQUEST_ERROR_CODE: Final = 400
 _CONFLICT_ERROR_CODE: Final = 409
@@ -262,7 +262,7 @@ class B2bCommands(DialogCommandBase):
             raise CommandError(
                 _CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
             )
-        send_to_worker_of_call(
+        send_to_worker_owning_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 
@@ -284,7 +284,7 @@ class B2bCommands(DialogCommandBase):
                 SERVICE_UNAVAILABLE,
                 "The dialog table is full, or the context variables are too large",
             )
-        send_to_worker_of_call(
+        send_to_worker_owning_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 

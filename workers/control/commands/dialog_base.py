@@ -25,7 +25,7 @@ from workers.control.commands.command import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_dialog_tracker
-from workers.runtime.internal_messages import InternalMessage, send_to_worker_of_call
+from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 from workers.system.clocks import wall_ms
 
 # enough retries that a command does not lose the race against a busy dialog
@@ -112,9 +112,9 @@ class DialogCommandBase(CommandGroup):
         if headers and not dialog.set_variable(DIALOG_VARIABLE_FOR_BYE_HEADERS, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
         dialog.modify_record(
-            partial(mark_for_termination, now=self._require_dialog_tracker().store.wall)
+            partial(mark_dialog_for_termination, now=self._require_dialog_tracker().store.wall)
         )
-        send_to_worker_of_call(
+        send_to_worker_owning_call(
             self._process_context, dialog.call_id, InternalMessage.DIALOG_TIMER_EXPIRED, dialog.key
         )
 
@@ -131,14 +131,14 @@ class DialogCommandBase(CommandGroup):
             if payload is None:
                 return
             record = decode_dialog_record(dialog.key, payload)
-            if not mark_for_termination(record, store.wall):
+            if not mark_dialog_for_termination(record, store.wall):
                 return
             record.version = store.version_clock.next_version(store.wall_ms, record.version)
             if store.commit_record(dialog.key, cas_token, encode_dialog_record(record)):
                 return
 
 
-def mark_for_termination(record: DialogRecord, now: int) -> bool:
+def mark_dialog_for_termination(record: DialogRecord, now: int) -> bool:
     """Mark a dialog record for termination by an operator.
 
     Return False if the dialog has already ended or is already marked.

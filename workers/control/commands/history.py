@@ -28,7 +28,7 @@ from workers.control.commands.command import (
     bytes_to_json_safe_str,
     command,
 )
-from workers.control.commands.location import live_bindings
+from workers.control.commands.location import decode_bindings_without_tombstones
 from workers.control.event_text import (
     PLAIN_TEXT_FORMATTER,
     HistoryEventFormatter,
@@ -103,7 +103,7 @@ class HistoryCommands(CommandGroup):
         aor_filter, rows = about.strip().lower().encode(), []
         listed_aors = set()
         for key, payload in self._scan_records(self._process_context.tables.location):
-            if bindings := live_bindings(payload):
+            if bindings := decode_bindings_without_tombstones(payload):
                 listed_aors.add(key)
                 if aor_filter in key.lower():
                     rows.append(self._format_phone(key, bindings))
@@ -187,7 +187,9 @@ class HistoryCommands(CommandGroup):
         if not digits or history.search(text.encode(), 1):
             return [text.encode()] if text else []
         names = [
-            key for key, payload in self._registrations_matching(digits) if live_bindings(payload)
+            key
+            for key, payload in self._registrations_matching(digits)
+            if decode_bindings_without_tombstones(payload)
         ]
         names += [
             item

@@ -77,7 +77,7 @@ class LocationCommands(CommandGroup):
         """Show the contacts registered for an AoR."""
         key = self._aor_key(table_name, aor)
         payload, _ = self._table.read_with_cas_token(key)
-        bindings = None if payload is None else live_bindings(payload)
+        bindings = None if payload is None else decode_bindings_without_tombstones(payload)
         if bindings is None:
             raise CommandError(NOT_FOUND, "AOR not found")
         now = int(time.time())
@@ -140,7 +140,7 @@ class LocationCommands(CommandGroup):
     def _iter_registrations(self) -> Iterator[tuple[bytes, list[Binding]]]:
         """Iterate over all registered AoRs with their bindings."""
         for key, payload in self._scan_records(self._table):
-            bindings = live_bindings(payload)
+            bindings = decode_bindings_without_tombstones(payload)
             if bindings is not None:
                 yield key, bindings
 
@@ -171,14 +171,16 @@ class LocationCommands(CommandGroup):
         )
 
 
-def live_bindings(payload: bytes) -> list[Binding] | None:
+def decode_bindings_without_tombstones(encoded_record: bytes) -> list[Binding] | None:
     """Return the bindings of an AoR's location record, without those marked as removed.
 
     Return None if all bindings are removed, and an empty list if the record is corrupt.
     """
     try:
         return [
-            binding for binding in decode_bindings(payload) if not binding.flags & TOMBSTONE_FLAG
+            binding
+            for binding in decode_bindings(encoded_record)
+            if not binding.flags & TOMBSTONE_FLAG
         ] or None
     except CorruptRecord:
         return []

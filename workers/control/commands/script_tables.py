@@ -59,7 +59,7 @@ class ScriptTableCommands(CommandGroup):
                     {
                         "key": bytes_to_json_safe_str(record_key),
                         **_format_value(
-                            value, record.unexpired_contributions(now_ms)[-1].expires_at_ms
+                            value, record.unexpired_per_node_values(now_ms)[-1].expires_at_ms
                         ),
                     }
                 )

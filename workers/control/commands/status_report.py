@@ -21,7 +21,11 @@ from workers.control.commands.command import (
 )
 from workers.control.commands.gateways import GatewayCommands
 from workers.control.commands.storage import DatabaseCommands
-from workers.control.health import HealthStatus, collect_health_check_inputs, current_health
+from workers.control.health import (
+    HealthStatus,
+    collect_health_check_inputs,
+    evaluate_current_health,
+)
 from workers.runtime.child import ChildProcessContext
 
 _STATUS_NOT_READY: Final = -1
@@ -135,7 +139,7 @@ class StatusReportCommands(CommandGroup):
         return []
 
     def _server_status(self) -> Iterator[StatusReportEntry]:
-        health = current_health(collect_health_check_inputs(self._process_context.tables))
+        health = evaluate_current_health(collect_health_check_inputs(self._process_context.tables))
         start_events = tuple(
             (row.started_at, f"{row.role} started with PID {row.pid}")
             for row in self._process_context.tables.process_table.occupied_rows()

@@ -70,7 +70,7 @@ def describe_message(captured: CapturedMessage) -> list[str]:
     return [*found, *(f"  | {line}" for line in body.splitlines())]
 
 
-def describe_step(step: ScenarioStep | None) -> list[str]:
+def format_messages_of_scenario_step(step: ScenarioStep | None) -> list[str]:
     """Return the text lines that represent the messages a server sent in one scenario step.
 
     `step` is None if the server did not get that far.
@@ -85,7 +85,14 @@ def find_differences(old: list[ScenarioStep], new: list[ScenarioStep]) -> list[s
     does.
     """
     for theirs, ours in zip_longest(old, new):
-        lines = list(unified_diff(describe_step(theirs), describe_step(ours), n=999, lineterm=""))
+        lines = list(
+            unified_diff(
+                format_messages_of_scenario_step(theirs),
+                format_messages_of_scenario_step(ours),
+                n=999,
+                lineterm="",
+            )
+        )
         if lines:
             return [line for line in lines[3:] if not line.startswith("   ")]
         for old_line, other in zip(theirs[1], ours[1], strict=True):

@@ -45,7 +45,7 @@ class CapturedMessage(NamedTuple):
     delay_s: float = 0.0
 
 
-class ScenarioNetwork(Protocol):
+class ScenarioTransport(Protocol):
     """Interface to the simulated network around the server under test."""
 
     server: tuple[str, int]
@@ -106,7 +106,7 @@ class ScenarioPlayer:
     """Simulates the caller and every peer that the server sends a request to."""
 
     def __init__(
-        self, network: ScenarioNetwork, domain: str, call_id_prefix: str = "scenario"
+        self, network: ScenarioTransport, domain: str, call_id_prefix: str = "scenario"
     ) -> None:
         self.network = network
         self.domain = domain

@@ -101,15 +101,17 @@ class _ConditionWalker:
         self._entry_values: dict[tuple[str, str], list[_RequestValues]] = {}
 
     def walk_route(
-        self, route_type: str, name: str, values: dict[str, str], depth: int
+        self, route_type: str, route_name: str, required_request_values: dict[str, str], depth: int
     ) -> Iterator[_RequestValues]:
-        """Yield the values for each branch of a route. Add to `values` what a request needs to get
-        past the route's `exit` statements.
+        """Yield the values for each branch of a route. Add to `required_request_values` what a
+        request needs to get past the route's `exit` statements.
         """
-        earlier = self._entry_values.setdefault((route_type, name), [])
-        if values not in earlier and len(earlier) < _MAX_VISITS_PER_ROUTE:
-            earlier.append(dict(values))
-            yield from self._walk_block(self._bodies.get((route_type, name), []), values, depth)
+        earlier = self._entry_values.setdefault((route_type, route_name), [])
+        if required_request_values not in earlier and len(earlier) < _MAX_VISITS_PER_ROUTE:
+            earlier.append(dict(required_request_values))
+            yield from self._walk_block(
+                self._bodies.get((route_type, route_name), []), required_request_values, depth
+            )
 
     def _walk_block(
         self, statements: list[Statement], values: dict[str, str], depth: int

@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from workers.convert.functions.messages import record_script_property
-from workers.convert.functions.passwords import password_argument, realm_argument
+from workers.convert.functions.passwords import realm_argument, translate_password_for_authorize
 from workers.convert.functions.shared_tables import declare_shared_table
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
@@ -21,7 +21,7 @@ from workers.convert.language.assignments import (
 )
 from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.outcomes import ScriptPathOutcome, analyze_path_after_function_result
+from workers.convert.language.outcomes import ScriptPathOutcome, predict_script_outcome
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
     ROUTING_PHASE_REQUEST,
@@ -78,7 +78,7 @@ def _convert_authorize(scope: TranslationScope, call: FunctionCall) -> PythonExp
     scope.constants["[auth] check_uri"] = "false"  # neither server checks it
     start = len(scope.emitted_nodes)
     arguments = [*_challenge_arguments(scope, call), "check_user=False"]
-    if password := password_argument(scope, call):
+    if password := translate_password_for_authorize(scope, call):
         arguments.append(f"password={password}")
     scope.emit_line(
         f'user = request.values["user"] = await request.authorize({", ".join(arguments)})'
@@ -110,7 +110,7 @@ def report_registration_without_authentication(scope: TranslationScope) -> None:
     """Report a `save()` that a REGISTER can reach without the script's authentication."""
     state = scope.flow_state
     unchecked = state.restricted_to_request_types(
-        state.request_types_with_fact(DataFlowFact.NOT_AUTHENTICATED)
+        state.request_types_where_fact_may_hold(DataFlowFact.NOT_AUTHENTICATED)
     )
     if "REGISTER" in unchecked.possible_sip_methods and scope.is_variable_assigned(
         _AUTHENTICATES_REGISTER_FLAG
@@ -167,9 +167,11 @@ def _challenge_status(kind: str, method: str) -> int:
 def _report_different_challenge(scope: TranslationScope, call: FunctionCall) -> None:
     """Report a challenge whose status code is not the one that `authorize()` has sent."""
     state = scope.flow_state
-    rejected = state.request_types_with_fact(DataFlowFact.AUTH_REJECTION_ALREADY_SENT)
+    rejected = state.request_types_where_fact_may_hold(DataFlowFact.AUTH_REJECTION_ALREADY_SENT)
     for fact in state.facts_with_prefix(_AUTHORIZED_BY):
-        affected = state.restricted_to_request_types(rejected & state.request_types_with_fact(fact))
+        affected = state.restricted_to_request_types(
+            rejected & state.request_types_where_fact_may_hold(fact)
+        )
         for method in sorted(affected.possible_sip_methods):
             old = _challenge_status(_challenge_kind(call), method)
             new = _challenge_status(fact.removeprefix(_AUTHORIZED_BY), method)
@@ -285,7 +287,7 @@ def _convert_check_address(scope: TranslationScope, call: FunctionCall) -> Pytho
     code = f"request.check_source_address({argument_code})"
     if call.name == "allow_trusted":
         code = "await request.check_trusted()"
-        if analyze_path_after_function_result(scope, call, True) is ScriptPathOutcome.REJECTS:
+        if predict_script_outcome(scope, call, True) is ScriptPathOutcome.REJECTS:
             note = "if this is a deny list, every source passes while the query of `trusted` fails"
             scope.add_report_note(note, SEVERITY_SECURITY)
     for at, wildcard, column in (2, "0", "port"), (3, "any", "transport"):

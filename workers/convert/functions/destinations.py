@@ -65,7 +65,7 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
     if scope.routing_phase == ROUTING_PHASE_REPLY:
         return NONE_LITERAL
     is_kamailio = scope.is_kamailio
-    port = PythonExpression("port_of(request.uri)", INT_TYPE)
+    port = PythonExpression("uri_port_or_default(request.uri)", INT_TYPE)
     default = '"UDP"' if is_kamailio else '"tls" if request.uri.scheme == "sips" else "udp"'
     transport = f'request.uri.params.get("transport", {default})'
     return {
@@ -364,7 +364,7 @@ def _emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
         return
     value = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
     if scope.may_data_flow_fact_hold(DataFlowFact.MULTIPLE_BRANCHES):  # it may follow lookup()
-        scope.emit_line(f"set_destination(request, {value})")
+        scope.emit_line(f"set_destination_uri(request, {value})")
     else:
         scope.emit_line(f'request.values["destination"] = {value}')
     _emit_new_target_mark(scope)
@@ -399,7 +399,7 @@ def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonE
         return PythonExpression("destination_uri(request)", OPTIONAL_STR_TYPE)
     if variable.variable_class == "dd":
         return translate_variable(scope, "$(du{uri.host})")
-    port = "port_of(destination_uri(request))"
+    port = "uri_port_or_default(destination_uri(request))"
     if variable.variable_class == "dp" and not scope.is_kamailio:
         return PythonExpression(f"(destination_uri(request) and {port})", OPTIONAL_INT_TYPE)
     value = f"str({port})"

@@ -306,7 +306,7 @@ def _translate_isflagset(
     """Return the Python expression that tests the script's flag `name`. If `lookup()` may have run,
     it also tests the branch flag stored with the registered contact.
     """
-    flag, function = scope.read_variable(name), scope.current_function
+    flag, function = scope.generate_variable_read_code(name), scope.current_function
     if scope.is_variable_assigned(f"per branch {name}"):
         scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
     is_default = function.name == DEFAULT_ONREPLY_ROUTE_KEY
@@ -331,7 +331,9 @@ def _translate_isflagset(
     if not scope.may_data_flow_fact_hold(DataFlowFact.NEXT_HOP_SET):
         return flag
     target = ", reply.target" * (scope.routing_phase == ROUTING_PHASE_REPLY)
-    tests = [f"is_nat_contact(request{target})"] * is_nat  # also for bindings from the old server
+    tests = [
+        f"is_contact_behind_nat(request{target})"
+    ] * is_nat  # also for bindings from the old server
     if scope.is_variable_assigned(f"saved {name}"):
         record_script_property(scope, f"looked up {name}")
         scope.constants["[tables.branch_flags] capacity"] = "100_000"
@@ -348,7 +350,7 @@ def build_registrar_save_call(scope: TranslationScope) -> PythonExpression:
         name = fact.removeprefix(_STATE_BRANCH_FLAG_SET_PREFIX)
         record_script_property(scope, f"saved {name}")
         if scope.is_variable_assigned(f"looked up {name}"):
-            arguments += f", {name}={scope.read_variable(name).text}"
+            arguments += f", {name}={scope.generate_variable_read_code(name).text}"
             if not scope.is_variable_assigned(f"NAT flag {name}"):
                 helper = "save_binding_with_flags"
     text = f"{helper}(request{arguments})" if arguments else "request.save()"
@@ -552,12 +554,12 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
     lacks the flag for BYEs at its timeout.
     """
     state = scope.flow_state
-    without_bye = state.request_types_with_fact(_STATE_DIALOG_WITHOUT_BYE)
+    without_bye = state.request_types_where_fact_may_hold(_STATE_DIALOG_WITHOUT_BYE)
     if state.restricted_to_request_types(without_bye).is_reachable_by_initial_invite:
         record_script_property(scope, _SCRIPT_RELAYS_WITHOUT_BYE)
-    untracked = state.request_types_with_fact(_STATE_ACCOUNTING_ENABLED)
-    untracked &= state.request_types_with_fact(DataFlowFact.NOT_RECORD_ROUTED)
-    untracked &= ~state.request_types_with_fact(DataFlowFact.DIALOG_TRACKED)
+    untracked = state.request_types_where_fact_may_hold(_STATE_ACCOUNTING_ENABLED)
+    untracked &= state.request_types_where_fact_may_hold(DataFlowFact.NOT_RECORD_ROUTED)
+    untracked &= ~state.request_types_where_fact_may_hold(DataFlowFact.DIALOG_TRACKED)
     if state.restricted_to_request_types(untracked).is_reachable_by_initial_invite and not (
         state.facts_with_prefix("branch_route[")
         and scope.is_variable_assigned(_BRANCH_RECORD_ROUTES_KEY)
@@ -565,8 +567,8 @@ def emit_cdr_fields(scope: TranslationScope) -> None:
         scope.add_report_note("a call gets a CDR only with record_route()", SEVERITY_RECORD_KEEPING)
     # Storing the fields starts tracking the call, and so adds Record-Route.
     with_cdr = -1 if scope.is_variable_assigned(_SCRIPT_RECORD_ROUTES_CALLS) else 0
-    with_cdr |= state.request_types_with_fact(_STATE_ACCOUNTING_ENABLED)
-    with_cdr |= state.request_types_with_fact(DataFlowFact.DIALOG_TRACKED)
+    with_cdr |= state.request_types_where_fact_may_hold(_STATE_ACCOUNTING_ENABLED)
+    with_cdr |= state.request_types_where_fact_may_hold(DataFlowFact.DIALOG_TRACKED)
     is_needed = state.restricted_to_request_types(with_cdr).is_reachable_by_initial_invite
     if not is_needed or SCRIPT_PROPERTY_EXTRA_CDR_FIELDS not in scope.constants:
         return

@@ -14,7 +14,7 @@ from workers.convert.language.assignments import (
     emit_variable_assignment,
 )
 from workers.convert.language.flow_state import DataFlowFact
-from workers.convert.language.outcomes import ScriptPathOutcome, analyze_path_after_function_result
+from workers.convert.language.outcomes import ScriptPathOutcome, predict_script_outcome
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import build_avp_list_expression, sql_result_key
 from workers.convert.language.variables import (
@@ -160,16 +160,17 @@ def _build_python_call_for_sql(statement: str, values: dict[str, str]) -> str:
     has_unquoted_text = any(
         value.startswith("to_numeric_sql_parameter(") for value in values.values()
     )
-    return f"run_sql_with_numbers(request, lambda: {code})" if has_unquoted_text else code
+    return (
+        f"run_sql_with_unquoted_variables(request, lambda: {code})" if has_unquoted_text else code
+    )
 
 
 def generate_sql_call_code(statement: str, values: dict[str, str]) -> str:
     """Return the Python source that runs an SQL statement and awaits its result. That code rejects
     the request with 500 if the statement fails at a limit that only sipherd has.
     """
-    return (
-        f"raise_if_lookup_hit_limit(request, await {_build_python_call_for_sql(statement, values)})"
-    )
+    query = _build_python_call_for_sql(statement, values)
+    return f"raise_if_query_hit_limit(request, await {query})"
 
 
 def _report_sql_differences(scope: TranslationScope, statement: str) -> None:
@@ -249,11 +250,15 @@ def emit_sql_column_to_avp_assignment(
     """
     variable = parse_variable(avp)
     if "$" in script_variable_name(variable):
-        scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
+        scope.emit_expression_as_statement(
+            scope.report_unsupported(avp, "the name is computed at run time")
+        )
         return
-    values = f'if_null(value, "<null>") for value in sql_column(lookup_result, {column_index})'
+    values = (
+        f'if_null(value, "<null>") for value in sql_column_values(lookup_result, {column_index})'
+    )
     if ignored_values_code:
-        column = f"sql_column(lookup_result, {column_index})"
+        column = f"sql_column_values(lookup_result, {column_index})"
         values = f"value for value in {column} if value not in {ignored_values_code}"
     scope.emit_line(
         f"{build_avp_list_expression(scope, variable, STR_OR_INT_TYPE)}[:0] = [{values}]"
@@ -439,7 +444,7 @@ def _emit_http_request(
         sent = as_str(translate_format_string(scope, body)).text
         code = f"http_post({url.text}, {sent}, timeout={timeout}, content_type={kind})"
     scope.constants["[lookups] answer_bytes"] = str(_MAX_HTTP_RESPONSE_BYTES)
-    scope.emit_line(f"lookup_result = raise_if_lookup_hit_limit(request, await request.{code})")
+    scope.emit_line(f"lookup_result = raise_if_query_hit_limit(request, await request.{code})")
 
 
 def convert_http_client_query(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -483,9 +488,7 @@ def convert_rest_request(scope: TranslationScope, call: FunctionCall) -> PythonE
         return scope.report_unsupported(format_expression(call), "it has no result variable")
     if not scope.can_await or (call.name == "rest_post" and not body):
         return scope.report_unsupported(format_expression(call), "use request.http_post()")
-    is_used = (
-        analyze_path_after_function_result(scope, call, False) is not ScriptPathOutcome.CONTINUES
-    )
+    is_used = predict_script_outcome(scope, call, False) is not ScriptPathOutcome.CONTINUES
     is_used |= _is_read(scope, result) or bool(
         scope.script.find_variable_reads("rc", "retcode", "?")
     )

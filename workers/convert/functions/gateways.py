@@ -158,7 +158,7 @@ def _build_algorithm_argument(scope: TranslationScope, algorithm: str, set_name_
     select the gateway.
     """
     if algorithm == "4":
-        declare_shared_table(scope, "round_robin", 0, may_grow=False)
+        declare_shared_table(scope, "round_robin", 0, has_computed_keys=False)
         return f"turn=advance_round_robin_counter(request, {set_name_code})"
     if algorithm == "8" or (algorithm == "9" and not scope.is_kamailio):
         scope.constants[SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY] = ""

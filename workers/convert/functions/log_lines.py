@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from workers.convert.language.arguments import literal_text
+from workers.convert.language.arguments import literal_argument_text
 from workers.convert.language.scope import TranslationScope
-from workers.convert.language.variables import join_format_parts, translate_format_part
+from workers.convert.language.variables import join_format_parts, translate_format_string_part
 from workers.convert.output.code import (
     TRUE_LITERAL,
     PythonExpression,
@@ -30,7 +30,7 @@ _LEVEL_BY_LETTER: Final = dict.fromkeys("ABCE", "error") | {"W": "warning", "D":
 
 def convert_log(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
     """Translate `xlog([facility,] [level,] text)`, `xinfo(text)`, `log(level, text)` and so on."""
-    *options, text = [literal_text(scope, item) for item in call.arguments] or [""]
+    *options, text = [literal_argument_text(scope, item) for item in call.arguments] or [""]
     level = _parse_log_level(scope, options[-1]) if options else LEVEL_BY_FUNCTION[call.name]
     if call.name == "xlog" and not options and not scope.is_kamailio:
         level = "info"
@@ -70,7 +70,7 @@ def _translate_log_part(
     which is reported if the old server prints the line.
     """
     verdict_count = len(scope.report.verdicts_with_line_ranges)
-    code = translate_format_part(scope, part)
+    code = translate_format_string_part(scope, part)
     is_open = any(
         entry.verdict == VERDICT_NEEDS_DECISION
         for *_, entry in scope.report.verdicts_with_line_ranges[verdict_count:]

@@ -23,7 +23,7 @@ from workers.convert.language.arguments import (
 from workers.convert.language.assignments import emit_lookup_and_assign_results
 from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.matching import build_method_test
-from workers.convert.language.outcomes import ScriptPathOutcome, analyze_path_after_function_result
+from workers.convert.language.outcomes import ScriptPathOutcome, predict_script_outcome
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     ROUTING_PHASE_BRANCH,
@@ -48,7 +48,7 @@ from workers.convert.output.code import (
     as_str,
     logical_and,
     negate_expression,
-    parse_expression,
+    parse_python_expression,
 )
 from workers.convert.script.grammar import FunctionCall
 from workers.convert.script.tokens import parse_script_number
@@ -129,28 +129,30 @@ def _convert_fix_contact(scope: TranslationScope, call: FunctionCall) -> PythonE
     return TRUE_LITERAL
 
 
-def handle_missing_route_headers(scope: TranslationScope) -> None:
+def report_missing_record_route_or_path(scope: TranslationScope) -> None:
     """Handle a relay of requests that may have neither Record-Route nor Path, although the script
     uses a feature for which sipherd needs them: NAT traversal or topology hiding.
     """
     state = scope.flow_state
-    unrouted = state.request_types_with_fact(DataFlowFact.NOT_RECORD_ROUTED)
+    unrouted = state.request_types_where_fact_may_hold(DataFlowFact.NOT_RECORD_ROUTED)
     later_facts: set[str] = set()
     armed = [*state.facts_with_prefix("branch_route["), *state.facts_with_prefix("onreply_route[")]
     for key in (*armed, DEFAULT_ONREPLY_ROUTE_KEY):
         if route := scope.previous_pass_route_summaries.get(key):
             later_facts |= route.added_request_facts
             if key.startswith("branch") and (after := route.flow_state_after_return):
-                still_unrouted = after.request_types_with_fact(DataFlowFact.NOT_RECORD_ROUTED)
-                unrouted &= still_unrouted | ~state.request_types_with_fact(key)
+                still_unrouted = after.request_types_where_fact_may_hold(
+                    DataFlowFact.NOT_RECORD_ROUTED
+                )
+                unrouted &= still_unrouted | ~state.request_types_where_fact_may_hold(key)
 
     def methods_with(fact: str, kinds: int) -> set[str]:
-        kinds &= -1 if fact in later_facts else state.request_types_with_fact(fact)
+        kinds &= -1 if fact in later_facts else state.request_types_where_fact_may_hold(fact)
         return state.restricted_to_request_types(kinds).possible_sip_methods
 
-    without_path = state.request_types_with_fact(DataFlowFact.PATH_HEADER_NOT_ADDED)
+    without_path = state.request_types_where_fact_may_hold(DataFlowFact.PATH_HEADER_NOT_ADDED)
     fixed = methods_with(DataFlowFact.NAT_CONTACT_FIXED, unrouted) & _DIALOG_CREATING_METHODS
-    without_path &= state.request_types_with_fact(DataFlowFact.NAT_CONTACT_FIXED)
+    without_path &= state.request_types_where_fact_may_hold(DataFlowFact.NAT_CONTACT_FIXED)
     is_register = "REGISTER" in state.restricted_to_request_types(without_path).possible_sip_methods
     for method in (*fixed, *["REGISTER"] * is_register):
         record_script_property(scope, _RELAYED_WITHOUT_RECORD_ROUTE_PREFIX + method)
@@ -256,7 +258,7 @@ def _convert_anchor_media(scope: TranslationScope, call: FunctionCall) -> Python
 
 def _convert_relay_failure(scope: TranslationScope, call: FunctionCall) -> None:
     """Set `[media] when_unavailable` according to what the script does if this call fails."""
-    outcome = analyze_path_after_function_result(scope, call, False)
+    outcome = predict_script_outcome(scope, call, False)
     if outcome is ScriptPathOutcome.REJECTS:
         record_script_property(scope, _REJECTS_WITHOUT_RELAY_KEY)
     is_rejected = scope.is_variable_assigned(_REJECTS_WITHOUT_RELAY_KEY)
@@ -356,7 +358,7 @@ def _convert_sdp_read(scope: TranslationScope, call: FunctionCall) -> PythonExpr
     sdp = f"sdp_of({python_expression_for_received_message(scope)})"
     if template := _SDP_TEST_TEMPLATES.get(call.name):
         value = translate_argument_to_str(scope, call).as_parenthesized_operand(ATOM_PRECEDENCE)
-        return parse_expression(template.format(value, sdp=sdp), BOOL_TYPE)
+        return parse_python_expression(template.format(value, sdp=sdp), BOOL_TYPE)
     code = f"to_list_unless_none({sdp} or None)"
     if call.name == "sdp_get_line_startswith":
         code = f"sdp_lines({sdp}, {translate_argument_to_str(scope, call, 1).text})"

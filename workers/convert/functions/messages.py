@@ -149,7 +149,7 @@ def translate_header_lines(
     has_line_end = argument_text(scope, call).endswith("\n")
     if "$" in text and not (has_names and (has_line_end or "$" not in text.split()[-1])):
         # A variable may hold several header lines.
-        return f"header_pairs({translate_argument_to_str(scope, call).text})"
+        return f"parse_header_names_and_values({translate_argument_to_str(scope, call).text})"
     if not has_names:
         return reject_script_function_call(scope, call, "this is not a header line")
     if not has_line_end:
@@ -347,7 +347,7 @@ def _convert_uac_replace_from_or_to(
         )
     is_first, is_once_only = TRUE_LITERAL, scope.routing_phase == ROUTING_PHASE_REQUEST
     if is_once_only and scope.may_data_flow_fact_hold(call.name):
-        is_first = negate_expression(scope.read_variable(call.name))
+        is_first = negate_expression(scope.generate_variable_read_code(call.name))
     has_values = build_null_check_for_arguments(scope, call)
     _emit_from_to_change(scope, header, arguments, logical_and(is_first, has_values))
     if is_once_only and scope.may_data_flow_fact_hold(f"{call.name} without URI"):

@@ -47,7 +47,7 @@ def realm_argument(scope: TranslationScope, call: FunctionCall) -> PythonExpress
     )
 
 
-def password_argument(scope: TranslationScope, call: FunctionCall) -> str | None:
+def translate_password_for_authorize(scope: TranslationScope, call: FunctionCall) -> str | None:
     """Return Python code for the `password` argument of `authorize()`, or None if the standard
     subscriber lookup is sufficient.
 

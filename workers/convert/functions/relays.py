@@ -16,7 +16,7 @@ from workers.convert.functions.destinations import (
 from workers.convert.functions.dialogs import emit_cdr_fields
 from workers.convert.functions.media import (
     emit_media_anchoring_for_late_offer,
-    handle_missing_route_headers,
+    report_missing_record_route_or_path,
 )
 from workers.convert.functions.messages import build_out_of_dialog_condition, record_script_property
 from workers.convert.language.arguments import (
@@ -26,7 +26,10 @@ from workers.convert.language.arguments import (
     translate_argument,
 )
 from workers.convert.language.flow_state import ACK_MASK, DataFlowFact
-from workers.convert.language.matching import build_status_test, highest_matching_status
+from workers.convert.language.matching import (
+    highest_status_code_matching,
+    translate_status_regex_to_comparisons,
+)
 from workers.convert.language.scope import (
     DEFAULT_ONREPLY_ROUTE_KEY,
     ROUTING_PHASE_BRANCH,
@@ -59,7 +62,7 @@ from workers.convert.output.code import (
     int_literal_value,
     logical_and,
     negate_expression,
-    parse_expression,
+    parse_python_expression,
 )
 from workers.convert.output.layout import IfNode
 from workers.convert.script.grammar import FunctionCall, IfStatement, format_expression
@@ -130,7 +133,7 @@ def _convert_relay(scope: TranslationScope, call: FunctionCall) -> PythonExpress
         for kind in _ARMED_ROUTE_KEY_BY_ROUTE_TYPE
     }
     _report_t_relay_differences(scope, armed["failure_route"])
-    handle_missing_route_headers(scope)
+    report_missing_record_route_or_path(scope)
     if call.name == "forward" and (
         any(armed.values()) or scope.routing_phase == ROUTING_PHASE_FAILURE
     ):
@@ -179,7 +182,7 @@ def _record_ack_differences(scope: TranslationScope, next_hop: str) -> None:
         DataFlowFact.URI_OR_NEXT_HOP_CHANGED,
         DataFlowFact.MESSAGE_EDITED,
     )
-    if state and (next_hop or any(map(state.request_types_with_fact, differences))):
+    if state and (next_hop or any(map(state.request_types_where_fact_may_hold, differences))):
         record_script_property(scope, SCRIPT_HANDLES_ACKS_DIFFERENTLY)
 
 
@@ -233,7 +236,9 @@ def _emit_preloaded_route_removal(scope: TranslationScope) -> None:
     ):
         test = build_out_of_dialog_condition(scope)
         if scope.is_variable_assigned("follows_route"):
-            test = logical_and(test, negate_expression(scope.read_variable("follows_route")))
+            test = logical_and(
+                test, negate_expression(scope.generate_variable_read_code("follows_route"))
+            )
         scope.emit_conditional_line(test, "request.remove_routes()")
         scope.update_data_flow_facts(removed=[DataFlowFact.PRELOADED_ROUTE_UNCHECKED])
 
@@ -244,7 +249,7 @@ def _build_can_relay_again_condition(scope: TranslationScope) -> PythonExpressio
 
     A request that is already relayed needs a new destination.
     """
-    with_fact = scope.flow_state.request_types_with_fact
+    with_fact = scope.flow_state.request_types_where_fact_may_hold
     relayed, changed = (
         with_fact(DataFlowFact.REQUEST_RELAYED),
         with_fact(DataFlowFact.URI_OR_NEXT_HOP_CHANGED),
@@ -254,7 +259,7 @@ def _build_can_relay_again_condition(scope: TranslationScope) -> PythonExpressio
     if with_fact(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED):  # this is the first relay on some paths
         if changed & relayed:
             scope.add_report_note("a request that is already relayed gets no further branch")
-        return negate_expression(scope.read_variable("relayed"))
+        return negate_expression(scope.generate_variable_read_code("relayed"))
     if changed and with_fact(NO_NEW_TARGET_SINCE_RELAY_FACT):
         scope.add_report_note("Kamailio relays again only if the destination has changed")
     if not changed and with_fact(DataFlowFact.MULTIPLE_BRANCHES):
@@ -269,8 +274,8 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
     """
     path = scope.flow_state.restricted_to_request_types(~ACK_MASK)  # an ACK has no responses
     if scope.routing_phase == ROUTING_PHASE_REQUEST and path.reachable_request_types_mask & ~(
-        path.request_types_with_fact(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED)
-        | path.request_types_with_fact(DataFlowFact.REQUEST_RELAYED)
+        path.request_types_where_fact_may_hold(DataFlowFact.NOT_YET_REPLIED_OR_RELAYED)
+        | path.request_types_where_fact_may_hold(DataFlowFact.REQUEST_RELAYED)
     ):
         scope.add_report_note("sipherd does not relay a request that it has responded to")
     reply_routes = (*path.facts_with_prefix("onreply_route["), DEFAULT_ONREPLY_ROUTE_KEY)
@@ -285,7 +290,7 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
 def _ignores_failure_responses(node: object) -> bool:
     """Return True if a statement of a reply route only logs, or runs only for 1xx and 2xx."""
     if isinstance(node, IfNode) and not node.else_body:
-        return highest_matching_status(node.test.text) < 300
+        return highest_status_code_matching(node.test.text) < 300
     return getattr(node, "text", "").startswith("request.log(")
 
 
@@ -373,8 +378,8 @@ def _record_entry_state_of_t_on_routes(scope: TranslationScope, kind: str) -> bo
     state = scope.flow_state.with_facts(added, removed)
     for key in scope.flow_state.facts_with_prefix(f"{kind}["):
         # an ACK has no transaction, and so runs none of these routes
-        if armed_for := scope.flow_state.request_types_with_fact(key) & ~ACK_MASK:
-            scope.store_entry_state_of_route(key, state.restricted_to_request_types(armed_for))
+        if armed_for := scope.flow_state.request_types_where_fact_may_hold(key) & ~ACK_MASK:
+            scope.record_data_flow_at_route_call(key, state.restricted_to_request_types(armed_for))
             has_effect |= scope.use_route_if_not_empty(kind, key[len(kind) + 1 : -1])
     return has_effect
 
@@ -472,7 +477,7 @@ def _convert_response_status_test(scope: TranslationScope, call: FunctionCall) -
         return FALSE_LITERAL
     if name == "t_check_status":
         status = "reply.status" if context == ROUTING_PHASE_REPLY else _CODE_FOR_FAILED_RELAY_STATUS
-        return build_status_test(scope, status, argument_text(scope, call))
+        return translate_status_regex_to_comparisons(scope, status, argument_text(scope, call))
     if context == ROUTING_PHASE_REPLY:
         is_known = not name.startswith("t_any")
         return (
@@ -481,7 +486,7 @@ def _convert_response_status_test(scope: TranslationScope, call: FunctionCall) -
             else reject_script_function_call(scope, call, "test it in a failure route")
         )
     if name in _CODE_FOR_FAILURE_TESTS:
-        return parse_expression(_CODE_FOR_FAILURE_TESTS[name], BOOL_TYPE)
+        return parse_python_expression(_CODE_FOR_FAILURE_TESTS[name], BOOL_TYPE)
     if argument_text(scope, call) == "last":
         text = f"{_CODE_FOR_FAILED_RELAY_RESULT}.response is None"
         return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
@@ -623,7 +628,7 @@ _REJECTED_VALUE_REGEX_BY_UAC_REQ_FIELD: Final = {
 _UAC_REQ_FIELDS: Final = {
     "method": "{}",
     "ruri": "{}",
-    "hdrs": "headers=header_pairs({})",
+    "hdrs": "headers=parse_header_names_and_values({})",
     "body": "body={}",
     "furi": 'from_uri=name_addr({}, "uri", bare=True)',
     "turi": 'to_uri=name_addr({}, "uri", bare=True)',

@@ -17,7 +17,7 @@ from workers.convert.output.code import (
     STR_OR_INT_TYPE,
     PythonExpression,
     as_int,
-    is_unsupported,
+    is_not_converted_placeholder,
     quote_python_string,
 )
 from workers.convert.script.variable_syntax import ParsedVariable
@@ -42,16 +42,16 @@ def policy_table_name(name: str) -> str:
 
 
 def declare_shared_table(
-    scope: TranslationScope, name: str, seconds: int, may_grow: bool = True
+    scope: TranslationScope, name: str, entry_ttl_s: int, has_computed_keys: bool = True
 ) -> str:
     """Declare a shared table in the generated settings and return the Python code that accesses it.
-    Its entries expire after `seconds`, or never if that is 0. `may_grow` means that the script
-    computes keys, whether it writes the entries itself or an operator does.
+    Its entries expire after `entry_ttl_s`, or never if that is 0. `has_computed_keys` means that
+    the script computes keys, whether it writes the entries itself or an operator does.
     """
     name = policy_table_name(name)
-    if may_grow:
+    if has_computed_keys:
         scope.constants[f"[tables.{name}] capacity"] = str(_GROWING_TABLE_CAPACITY)
-    scope.constants[f"[tables.{name}] seconds"] = str(seconds)
+    scope.constants[f"[tables.{name}] seconds"] = str(entry_ttl_s)
     return f"request.table({quote_python_string(name)})"
 
 
@@ -66,7 +66,7 @@ def _translate_table_entry(
         initial = initial_value_from_modparam(scope, f"{module}.shvset", variable.argument).text
         key = quote_python_string(variable.argument)
         return _TableEntryExpressions(
-            declare_shared_table(scope, "shared_variables", 0, may_grow=False),
+            declare_shared_table(scope, "shared_variables", 0, has_computed_keys=False),
             key,
             initial,
             0,
@@ -82,7 +82,7 @@ def _translate_table_entry(
     }
     seconds = options.get("autoexpire", 0)
     return _TableEntryExpressions(
-        declare_shared_table(scope, name, seconds, may_grow="$" in key),
+        declare_shared_table(scope, name, seconds, has_computed_keys="$" in key),
         translate_interpolated_string(scope, key.lstrip()).text,
         str(options.get("initval", "")),
         seconds,
@@ -96,7 +96,9 @@ def _report_undefined_table(scope: TranslationScope, variable: ParsedVariable) -
     )
 
 
-def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+def translate_shared_table_read(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression:
     """Translate a read of `$sht()`, `$shv()`, `$shtinc()` or `$shtdec()`."""
     entry = _translate_table_entry(scope, variable)
     if entry is None:
@@ -119,8 +121,10 @@ def translate_shared_table_assignment(
 ) -> None:
     """Translate an assignment to `$sht()`, `$shv()` or `$shtex()`; null removes the entry."""
     entry = _translate_table_entry(scope, variable)
-    if entry is None or is_unsupported(value_code):
-        scope.emit_side_effects(value_code if entry else _report_undefined_table(scope, variable))
+    if entry is None or is_not_converted_placeholder(value_code):
+        scope.emit_expression_as_statement(
+            value_code if entry else _report_undefined_table(scope, variable)
+        )
         return
     value_code = as_int(value_code) if value_code.kind == BOOL_TYPE else value_code
     if variable.variable_class == "shtex" and not entry.expiry_s:

@@ -16,16 +16,16 @@ from workers.convert.functions.shared_tables import declare_shared_table
 from workers.convert.language.arguments import (
     ScriptFunctionTranslator,
     argument_text,
-    literal_text,
+    literal_argument_text,
     translate_argument,
 )
 from workers.convert.language.assignments import (
     emit_lookup_and_assign_results,
     emit_variable_assignment,
 )
-from workers.convert.language.comparisons import build_null_test
+from workers.convert.language.comparisons import build_is_null_condition
 from workers.convert.language.flow_state import IN_DIALOG_REQUESTS_MASK, DataFlowFact
-from workers.convert.language.matching import translate_pattern, validated_regex_literal
+from workers.convert.language.matching import translate_posix_regex, validated_regex_literal
 from workers.convert.language.scope import (
     ROUTING_PHASE_REPLY,
     ROUTING_PHASE_REQUEST,
@@ -56,7 +56,7 @@ from workers.convert.output.code import (
     as_int,
     as_str,
     binary_operation,
-    is_unsupported,
+    is_not_converted_placeholder,
     negate_expression,
     str_literal_value,
 )
@@ -92,7 +92,7 @@ def _translate_string_arguments(
     is embedded in a quoted string, and "" if it is the argument itself.
     """
     return [
-        translate_interpolated_string(scope, literal_text(scope, argument))
+        translate_interpolated_string(scope, literal_argument_text(scope, argument))
         if isinstance(argument, Literal)
         else as_str(translate_argument(scope, argument))
         for argument in call.arguments
@@ -142,13 +142,13 @@ def _convert_search(scope: TranslationScope, call: FunctionCall) -> PythonExpres
     """Translate `search()` and `search_body()`. In their regular expressions, `^` and `$` match at
     the start and end of every line.
     """
-    pattern = translate_pattern(
+    pattern = translate_posix_regex(
         scope, scope.translate_value_expression(call.arguments[0]), by_line=True
     )
     message = python_expression_for_received_message(scope)
     text = f"{message}.text" if call.name == "search" else f"decode({message}.body)"
     code = PythonExpression(f"matches({text}, {pattern.text}, re.I | re.M)", BOOL_TYPE)
-    return pattern if is_unsupported(pattern) else code
+    return pattern if is_not_converted_placeholder(pattern) else code
 
 
 def _convert_search_hf(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -156,13 +156,13 @@ def _convert_search_hf(scope: TranslationScope, call: FunctionCall) -> PythonExp
     name, flags = argument_text(scope, call), argument_text(scope, call, 2)
     if not re.fullmatch(r"[\w.-]+", name) or "$" in flags:
         return _report_unsupported_arguments(scope, call)
-    pattern = translate_pattern(
+    pattern = translate_posix_regex(
         scope, scope.translate_value_expression(call.arguments[1]), by_line=True
     )
     lines = f'{python_expression_for_received_message(scope)}.headers.get_all("{name}")'
     lines += {"f": "[:1]", "l": "[-1:]"}.get(flags[:1], "")
     code = f"any(matches(text, {pattern.text}, re.I | re.M) for text in {lines})"
-    return pattern if is_unsupported(pattern) else PythonExpression(code, BOOL_TYPE)
+    return pattern if is_not_converted_placeholder(pattern) else PythonExpression(code, BOOL_TYPE)
 
 
 def _convert_pcre_match(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
@@ -207,7 +207,7 @@ def _convert_apply_changes(scope: TranslationScope, call: FunctionCall) -> Pytho
     if scope.routing_phase != ROUTING_PHASE_REQUEST:
         scope.skip_statement("msg_apply_changes() fails in a failure or branch route")
         return FALSE_LITERAL
-    unrouted = scope.flow_state.request_types_with_fact(DataFlowFact.NOT_RECORD_ROUTED)
+    unrouted = scope.flow_state.request_types_where_fact_may_hold(DataFlowFact.NOT_RECORD_ROUTED)
     if scope.flow_state.restricted_to_request_types(~unrouted & ~IN_DIALOG_REQUESTS_MASK):
         scope.add_report_note(
             "msg_apply_changes() fails in Kamailio after record_route(), not here"
@@ -237,7 +237,7 @@ def _convert_is_set(scope: TranslationScope, call: FunctionCall) -> PythonExpres
     return (
         _report_unsupported_arguments(scope, call)
         if flags
-        else negate_expression(build_null_test(code))
+        else negate_expression(build_is_null_condition(code))
     )
 
 

@@ -73,21 +73,21 @@ def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpr
     Script variables inside a quoted string, as in "sip:$rU@host", are translated too.
     """
     if isinstance(value, Literal) and value.kind == STRING_TOKEN:
-        return translate_format_string(scope, literal_text(scope, value))
+        return translate_format_string(scope, literal_argument_text(scope, value))
     code = scope.translate_value_expression(value)
     # such as NAME + ": $rU"
     text = None if isinstance(value, Variable) else str_literal_value(code)
     return code if text is None else translate_format_string(scope, text)
 
 
-def literal_text(scope: TranslationScope, value: Expression) -> str:
+def literal_argument_text(scope: TranslationScope, argument: Expression) -> str:
     """Return the text of a literal argument of a script function, without its quotes.
 
     A name defined by the preprocessor (`#!define`) is replaced by its value.
     """
-    if isinstance(value, BinaryOperation):
-        value = _with_null_operands_as_empty(value)
-    return expression_text(value, scope.defines)
+    if isinstance(argument, BinaryOperation):
+        argument = _with_null_operands_as_empty(argument)
+    return expression_text(argument, scope.defines)
 
 
 def _with_null_operands_as_empty(value: Expression) -> Expression:
@@ -103,7 +103,9 @@ def _with_null_operands_as_empty(value: Expression) -> Expression:
 
 def argument_text(scope: TranslationScope, call: FunctionCall, index: int = 0) -> str:
     """Return argument number `index` of a script function call as text, or "" if omitted."""
-    return literal_text(scope, call.arguments[index]) if len(call.arguments) > index else ""
+    return (
+        literal_argument_text(scope, call.arguments[index]) if len(call.arguments) > index else ""
+    )
 
 
 def request_or_reply_variable_name(scope: TranslationScope) -> str:

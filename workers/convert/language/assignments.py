@@ -14,7 +14,7 @@ from workers.convert.functions.shared_tables import translate_shared_table_assig
 from workers.convert.language.comparisons import (
     COMPARISON_OPERATORS,
     OPERATORS_WITH_CALL_SYNTAX,
-    build_null_test,
+    build_is_null_condition,
 )
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.script_variables import (
@@ -132,7 +132,11 @@ def _build_operand_not_null_test(
     ):
         return TRUE_LITERAL
     left = scope.translate_value_expression(value.left)
-    return negate_expression(build_null_test(left)) if left.kind in NULLABLE_TYPES else TRUE_LITERAL
+    return (
+        negate_expression(build_is_null_condition(left))
+        if left.kind in NULLABLE_TYPES
+        else TRUE_LITERAL
+    )
 
 
 def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonExpression) -> None:
@@ -150,7 +154,7 @@ def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonE
     elif is_variable and assigner:
         assigner(scope, variable, code)
     else:
-        scope.emit_side_effects(
+        scope.emit_expression_as_statement(
             scope.report_unsupported(target, "it cannot be assigned in sipherd")
         )
 

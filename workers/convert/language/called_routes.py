@@ -48,7 +48,7 @@ def translate_route_call(
     if not name or (kind, name) not in scope.route_blocks:
         code = scope.report_unsupported(f"route({name})", "there is no such route")
         if not result_type:
-            scope.emit_side_effects(code)
+            scope.emit_expression_as_statement(code)
         return code
     prefix = f"{scope.function_name_by_route['route', name]}_param_"
     values = [scope.translate_value_expression(argument) for argument in call.arguments[1:]]
@@ -57,7 +57,7 @@ def translate_route_call(
     for number, value in enumerate(values, 1):
         scope.write_variable(f"{prefix}{number}", value)
     key = scope.mark_route_reachable(kind, name)
-    scope.store_entry_state_of_route(key, scope.flow_state)
+    scope.record_data_flow_at_route_call(key, scope.flow_state)
     summary = scope.previous_pass_route_summaries.get(key) or TranslatedRouteSummary()
     function = scope.function_name_by_route[kind, name]
     text = f"{function}(request{', reply' * (scope.routing_phase == ROUTING_PHASE_REPLY)})"
@@ -72,12 +72,14 @@ def translate_route_call(
     return code
 
 
-def read_route_parameter(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+def translate_route_parameter(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression:
     """Translate `$param(1)`, an argument of the current route."""
     route = scope.function_name_by_route.get(
         ("route", scope.current_function.name.partition("[")[2][:-1]), "route"
     )
-    return scope.read_variable(f"{route}_param_{variable.argument}", ANY_TYPE)
+    return scope.generate_variable_read_code(f"{route}_param_{variable.argument}", ANY_TYPE)
 
 
 def _emit_route_call(scope: TranslationScope, text: str, summary: TranslatedRouteSummary) -> None:
@@ -162,7 +164,7 @@ def _convert_async(scope: TranslationScope, call: FunctionCall) -> PythonExpress
         return reject_script_function_call(
             scope, call, "the first argument must be a function call"
         )
-    scope.emit_side_effects(scope.translate_as_condition(call.arguments[0]))
+    scope.emit_expression_as_statement(scope.translate_as_condition(call.arguments[0]))
     if call.arguments[2:]:
         scope.add_report_note("the timeout of async() is not converted: the function has its own")
     if len(call.arguments) > 1:

@@ -15,7 +15,7 @@ from typing import Final
 from workers.convert.language.flow_state import methods_tested_by_condition
 from workers.convert.language.matching import (
     build_method_test,
-    translate_pattern,
+    translate_posix_regex,
     translate_regex_match,
 )
 from workers.convert.language.scope import TranslationScope
@@ -51,7 +51,7 @@ from workers.convert.output.code import (
     negate_expression,
     str_literal,
     str_literal_value,
-    strip_none_fallback,
+    strip_or_none_suffix,
 )
 from workers.convert.runtime.values import parse_network
 from workers.convert.script.grammar import (
@@ -170,7 +170,7 @@ def _compare_operands(
     constant = script_constant_value(scope, value.right)
     # unlike the operator, it observes case
     if isinstance(value, CaseLabelComparison) and comparator == "=~":
-        pattern = translate_pattern(scope, scope.translate_value_expression(value.right))
+        pattern = translate_posix_regex(scope, scope.translate_value_expression(value.right))
         text = as_str(scope.translate_value_expression(value.left))
         return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL_TYPE)
     if isinstance(value, CaseLabelComparison) and scope.is_kamailio:  # the label's type decides
@@ -191,13 +191,13 @@ def _compare_operands(
         scope, value.right
     )
     if is_null and comparator in ("==", "eq", "ieq"):
-        return build_null_test(left)
+        return build_is_null_condition(left)
     if not scope.is_kamailio or _bare_word_in_lowercase(scope, value.left):
         comparator = comparator if comparator in _OPERATOR_FUNCTIONS else "=="
         if isinstance(constant, int) and left.kind in (STR_TYPE, OPTIONAL_STR_TYPE):
             report_mixed_operand_types(scope, value)  # the test is then false, also for `!=`
             return (
-                negate_expression(build_null_test(left))
+                negate_expression(build_is_null_condition(left))
                 if value.operator == "!="
                 else FALSE_LITERAL
             )
@@ -254,13 +254,15 @@ def report_mixed_operand_types(scope: TranslationScope, value: Expression) -> No
     scope.add_report_note(f"{format_expression(value)}: {reason}", SEVERITY_SECURITY)
 
 
-def build_null_test(code: PythonExpression) -> PythonExpression:
+def build_is_null_condition(expression: PythonExpression) -> PythonExpression:
     """Return the condition `code == $null`."""
-    if code.kind == NONE_TYPE or (code.kind not in NULLABLE_TYPES and is_side_effect_free(code)):
-        return TRUE_LITERAL if code.kind == NONE_TYPE else FALSE_LITERAL
-    if (plain := strip_none_fallback(code)) != code:
+    if expression.kind == NONE_TYPE or (
+        expression.kind not in NULLABLE_TYPES and is_side_effect_free(expression)
+    ):
+        return TRUE_LITERAL if expression.kind == NONE_TYPE else FALSE_LITERAL
+    if (plain := strip_or_none_suffix(expression)) != expression:
         return negate_expression(plain)
-    return binary_operation(code, "is", NONE_LITERAL)
+    return binary_operation(expression, "is", NONE_LITERAL)
 
 
 def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) -> PythonExpression:
@@ -270,7 +272,7 @@ def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) ->
     if left.kind in (OPTIONAL_INT_TYPE, NONE_TYPE) and right.kind in (INT_TYPE, OPTIONAL_INT_TYPE):
         return build_integer_comparison("==", as_int(left), as_int(right))
     if left.kind == OPTIONAL_STR_TYPE and (str_literal_value(right) or int_literal_value(right)):
-        return _build_python_comparison("==", strip_none_fallback(left), as_str(right))
+        return _build_python_comparison("==", strip_or_none_suffix(left), as_str(right))
     if left.kind == STR_TYPE or (
         left.kind in (OPTIONAL_STR_TYPE, NONE_TYPE) and right.kind in (STR_TYPE, OPTIONAL_STR_TYPE)
     ):
@@ -296,7 +298,7 @@ def _compare_as_opensips(
         return _build_python_comparison(comparator, left, right)
     if comparator == "==" and text:
         left = (
-            strip_none_fallback(left)
+            strip_or_none_suffix(left)
             if left.kind == OPTIONAL_STR_TYPE and text.isdigit()
             else as_str(left)
         )
@@ -361,5 +363,5 @@ def _compare_function_result(
         return expression if yes == TRUE_LITERAL else negate_expression(expression)
     reason = "its result never changed, because a function yields only 1 or 0 here"
     scope.add_report_note(f"{format_expression(value)}: {reason}", SEVERITY_SECURITY)
-    scope.emit_side_effects(expression)
+    scope.emit_expression_as_statement(expression)
     return yes

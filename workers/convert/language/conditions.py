@@ -12,7 +12,7 @@ from workers.convert.functions.access import IS_AUTHENTICATED_EXPRESSION
 from workers.convert.functions.messages import record_script_property
 from workers.convert.language.expressions import USE_SEPARATE_CONDITION_HINT
 from workers.convert.language.flow_state import UNREACHABLE_CODE_STATE, DataFlowFact, DataFlowState
-from workers.convert.language.matching import build_method_test, highest_matching_status
+from workers.convert.language.matching import build_method_test, highest_status_code_matching
 from workers.convert.language.scope import (
     ROUTING_PHASE_REQUEST,
     SCRIPT_HANDLES_ACKS_DIFFERENTLY,
@@ -35,7 +35,7 @@ from workers.convert.output.code import (
     is_side_effect_free,
     logical_and,
     negate_expression,
-    parse_expression,
+    parse_python_expression,
     simplify_return_code,
 )
 from workers.convert.output.layout import (
@@ -165,7 +165,7 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         )
         scope.flow_state = after
     elif may_act:
-        scope.emit_side_effects(code)
+        scope.emit_expression_as_statement(code)
     elif len(scope.emitted_nodes) == nodes:  # otherwise the test has emitted code that stays
         del scope.report.verdicts_with_line_ranges[notes]
         for name in read_by_test:
@@ -300,7 +300,7 @@ def _report_unreachable_if_branch(
         scope.add_report_note(why, SEVERITY_MINOR)
 
 
-def explain_unreachable(cause: Statement | None) -> str:
+def explain_why_code_is_unreachable(cause: Statement | None) -> str:
     """Return the report's reason for dropping code that is unreachable because of `cause`."""
     if isinstance(cause, IfStatement) and "relay" in translator_names_for_expression(cause.test):
         return "sipherd itself responds with 500 if a relay fails, for example on a DNS error"
@@ -317,7 +317,7 @@ def _translate_if_branches(
     """Translate both branches of an `if`, and merge the flow analysis states at their ends."""
     start, assigned = scope.flow_state, scope.current_function.assigned_variables
     rc, inexact_rc = scope.return_code, scope.function_with_unknown_error_code
-    reason = "".join(scope.skip_reasons[-1:]) or explain_unreachable(statement)
+    reason = "".join(scope.skip_reasons[-1:]) or explain_why_code_is_unreachable(statement)
     branches, ends, assigned_at_ends, codes = list[CodeNodes](), UNREACHABLE_CODE_STATE, [], set()
     for test_result, body in ((True, statement.then_body), (False, statement.else_body)):
         condition = code if test_result else negate_expression(code)
@@ -339,7 +339,7 @@ def _translate_if_branches(
             scope.update_data_flow_facts(
                 removed=[DataFlowFact.RELAY_RESULT_AWAITED]
             )  # nothing was relayed
-        if "reply.status" in code.text and highest_matching_status(condition.text) < 200:
+        if "reply.status" in code.text and highest_status_code_matching(condition.text) < 200:
             scope.update_data_flow_facts(removed=[DataFlowFact.FINAL_RESPONSE])
         is_rejected = condition.text == negate_expression(IS_AUTHENTICATED_EXPRESSION).text
         if is_rejected:
@@ -360,7 +360,9 @@ def _translate_if_branches(
             # OpenSIPS overwrites `$rc` with the condition's value if it has no branch to run.
             is_kept = body or scope.is_kamailio
             codes.add(
-                scope.return_code if is_kept else parse_expression(f"{test_result:d}", INT_TYPE)
+                scope.return_code
+                if is_kept
+                else parse_python_expression(f"{test_result:d}", INT_TYPE)
             )
     scope.flow_state, scope.return_code = ends, codes.pop() if len(codes) == 1 else None
     scope.current_function.assigned_variables = set.intersection(*assigned_at_ends or [assigned])

@@ -11,7 +11,7 @@ from workers.convert.language.comparisons import (
     OPERATORS_WITH_CALL_SYNTAX,
     PSEUDO_VARIABLE_BY_CORE_KEYWORD,
     build_integer_comparison,
-    build_null_test,
+    build_is_null_condition,
     report_mixed_operand_types,
     translate_comparison,
     translate_number,
@@ -40,13 +40,13 @@ from workers.convert.output.code import (
     binary_operation,
     concatenate,
     int_literal_value,
-    is_unsupported,
+    is_not_converted_placeholder,
     logical_and,
     logical_or,
     negate_expression,
     str_literal,
     str_literal_value,
-    strip_none_fallback,
+    strip_or_none_suffix,
 )
 from workers.convert.script.grammar import (
     BinaryOperation,
@@ -82,7 +82,7 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
     if isinstance(value, UnaryOperation) and value.operator == "!":
         return negate_expression(_translate_operand(scope, value.operand))
     if isinstance(value, UnaryOperation) and value.operator == "defined":
-        return negate_expression(build_null_test(translate_value(scope, value.operand)))
+        return negate_expression(build_is_null_condition(translate_value(scope, value.operand)))
     if isinstance(value, BinaryOperation) and value.operator in ("&&", "||"):
         return _translate_logical(scope, value)
     if isinstance(value, BinaryOperation) and value.operator in COMPARISON_OPERATORS:
@@ -92,7 +92,7 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
     if _is_condition(value):
         return _fold_constant_condition(translate_value(scope, value))
     if not scope.is_kamailio:
-        return _fold_constant_condition(strip_none_fallback(translate_value(scope, value)))
+        return _fold_constant_condition(strip_or_none_suffix(translate_value(scope, value)))
     number = translate_number(scope, value)  # so a non-numeric string is false
     return build_integer_comparison(">", number, ZERO_LITERAL)
 
@@ -211,7 +211,7 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
         ):
             report_mixed_operand_types(scope, value)
         return concatenate([left, right])
-    kind = ANY_TYPE if is_unsupported(left) else STR_OR_INT_TYPE
+    kind = ANY_TYPE if is_not_converted_placeholder(left) else STR_OR_INT_TYPE
     return PythonExpression(f"add_or_concatenate({left.text}, {right.text})", kind)
 
 

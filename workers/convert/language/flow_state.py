@@ -132,7 +132,7 @@ class DataFlowState:
             (facts - old | new, kinds) for facts, kinds in self.request_type_mask_by_facts.items()
         )
 
-    def request_types_with_fact(self, fact: str) -> int:
+    def request_types_where_fact_may_hold(self, fact: str) -> int:
         """Return a bit mask of the request types (SIP method, initial or in-dialog) for which
         `fact` may be true at this point of the script.
         """
@@ -241,7 +241,7 @@ def _constant_text(value: Expression, defines: Mapping[str, str]) -> str:
     return defines.get(value.text, value.text).strip("\"'") if isinstance(value, Literal) else ""
 
 
-def state_inside_if_branch(
+def state_in_if_branch(
     state_before: DataFlowState,
     condition: Expression,
     condition_value: bool,
@@ -277,9 +277,9 @@ def state_inside_if_branch(
     ):
         return state_before.restricted_to_request_types(~ACK_MASK)  # the core absorbs such an ACK
     if isinstance(condition, UnaryOperation) and condition.operator == "!":
-        return state_inside_if_branch(state_before, condition.operand, not condition_value, defines)
+        return state_in_if_branch(state_before, condition.operand, not condition_value, defines)
     if isinstance(condition, BinaryOperation) and condition.operator == "!=":
-        return state_inside_if_branch(
+        return state_in_if_branch(
             state_before,
             BinaryOperation("==", condition.left, condition.right),
             not condition_value,
@@ -287,15 +287,15 @@ def state_inside_if_branch(
         )
     if isinstance(condition, BinaryOperation) and condition.operator in ("&&", "||"):
         if condition_value == (condition.operator == "&&"):
-            return state_inside_if_branch(
-                state_inside_if_branch(state_before, condition.left, condition_value, defines),
+            return state_in_if_branch(
+                state_in_if_branch(state_before, condition.left, condition_value, defines),
                 condition.right,
                 condition_value,
                 defines,
             )
-        flow_state = state_inside_if_branch(state_before, condition.left, condition_value, defines)
-        left = state_inside_if_branch(state_before, condition.left, not condition_value, defines)
+        flow_state = state_in_if_branch(state_before, condition.left, condition_value, defines)
+        left = state_in_if_branch(state_before, condition.left, not condition_value, defines)
         return flow_state.merged_with(
-            state_inside_if_branch(left, condition.right, condition_value, defines)
+            state_in_if_branch(left, condition.right, condition_value, defines)
         )
     return state_before

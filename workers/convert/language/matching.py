@@ -25,7 +25,7 @@ from workers.convert.output.code import (
     logical_and,
     logical_or,
     negate_expression,
-    parse_expression,
+    parse_python_expression,
     quote_python_string,
     regex_literal,
     split_outside_brackets,
@@ -54,7 +54,7 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
     is_negated = "other" in tested or (len(others) == 1 and others != ["other"] and not odd)
     names = [*map(quote_python_string, others if is_negated else [*tested, *odd])]
     comparison = f"in ({', '.join(names)})" if names[1:] else f"== {names[0]}"
-    test = parse_expression(f"{owner}.method {comparison}", BOOL_TYPE)
+    test = parse_python_expression(f"{owner}.method {comparison}", BOOL_TYPE)
     return negate_expression(test) if is_negated else test
 
 
@@ -63,10 +63,10 @@ def translate_regex_match(
 ) -> PythonExpression:
     """Translate `left =~ right`: a POSIX extended regular expression that ignores case."""
     expression = scope.translate_value_expression(right)
-    pattern = translate_pattern(scope, expression)
+    pattern = translate_posix_regex(scope, expression)
     source = script_constant_value(scope, right)
     if left.text.endswith(".status") and isinstance(source, str):
-        return build_status_test(scope, left.text, source)
+        return translate_status_regex_to_comparisons(scope, left.text, source)
     if prefix := re.fullmatch(r"\^((?:[0-9#_-]|\\[+*.])+)", str_literal_value(pattern) or ""):
         head = quote_python_string(prefix[1].replace("\\", ""))
         return PythonExpression(
@@ -86,7 +86,7 @@ def translate_regex_match(
     )  # null matches nothing
 
 
-def translate_pattern(
+def translate_posix_regex(
     scope: TranslationScope, pattern: PythonExpression, by_line: bool = False
 ) -> PythonExpression:
     """Return a Python expression for the `re` equivalent of a POSIX extended regular expression. A
@@ -118,26 +118,32 @@ def validated_regex_literal(scope: TranslationScope, pattern: str) -> PythonExpr
     return PythonExpression(regex_literal(pattern), STR_TYPE)
 
 
-def build_status_test(scope: TranslationScope, name: str, pattern: str) -> PythonExpression:
+def translate_status_regex_to_comparisons(
+    scope: TranslationScope, status_expression: str, pattern: str
+) -> PythonExpression:
     """Translate a regular expression for SIP status codes into numeric comparisons.
 
     For example, "5[0-9][0-9]" becomes `500 <= status <= 599`.
     """
-    source = str_literal_value(checked := translate_pattern(scope, str_literal(pattern)))
+    source = str_literal_value(checked := translate_posix_regex(scope, str_literal(pattern)))
     if source is None:
         return checked
     if re.search(r"\$\(?[A-Za-z]", pattern):
         return scope.report_unsupported(pattern, "the pattern contains a variable")
-    return _build_status_set_test(name, source)
+    return _build_status_set_test(status_expression, source)
 
 
-def highest_matching_status(condition: str) -> int:
+def highest_status_code_matching(python_condition: str) -> int:
     """Return an upper bound of the status codes for which a reply route's Python test is true."""
     for operator, combine in ((" or ", max), (" and ", min)):
-        parts = split_outside_brackets(condition, (operator,))
-        if parts[1:] and " if " not in condition:
-            return combine(highest_matching_status(part.removeprefix(operator)) for part in parts)
-    match = re.fullmatch(r"(?:\d+ <= )?reply\.status (<|<=|==|in) \(?(\d+(?:, \d+)*)\)?", condition)
+        parts = split_outside_brackets(python_condition, (operator,))
+        if parts[1:] and " if " not in python_condition:
+            return combine(
+                highest_status_code_matching(part.removeprefix(operator)) for part in parts
+            )
+    match = re.fullmatch(
+        r"(?:\d+ <= )?reply\.status (<|<=|==|in) \(?(\d+(?:, \d+)*)\)?", python_condition
+    )
     return max(map(int, match[2].split(","))) - (match[1] == "<") if match else 699
 
 
@@ -158,8 +164,8 @@ def _build_status_range_test(name: str, first: int, last: int) -> PythonExpressi
     if (first, last) == (100, 699):
         return TRUE_LITERAL
     if first == last:
-        return parse_expression(f"{name} == {first}", BOOL_TYPE)
+        return parse_python_expression(f"{name} == {first}", BOOL_TYPE)
     if first == 100 or last == 699:
         limit = f">= {first}" if last == 699 else f"< {last + 1}"
-        return parse_expression(f"{name} {limit}", BOOL_TYPE)
+        return parse_python_expression(f"{name} {limit}", BOOL_TYPE)
     return PythonExpression(f"{first} <= {name} <= {last}", BOOL_TYPE, COMPARISON_PRECEDENCE)

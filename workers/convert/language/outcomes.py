@@ -36,19 +36,19 @@ class ScriptPathOutcome(Enum):
     UNKNOWN = "the converter cannot tell"
 
 
-def analyze_path_after_function_result(
-    scope: TranslationScope, call: FunctionCall, result: bool
+def predict_script_outcome(
+    scope: TranslationScope, function_call: FunctionCall, assumed_result: bool
 ) -> ScriptPathOutcome:
-    """Return what the script does if `call`, in the current statement, has this result."""
+    """Return what the script does if `function_call`, in the current statement, has this result."""
     statement = scope.statement
-    if call is scope.current_call_if_result_unused:
+    if function_call is scope.current_call_if_result_unused:
         return ScriptPathOutcome.CONTINUES
-    if isinstance(statement, AssignStatement) and statement.value is call:
+    if isinstance(statement, AssignStatement) and statement.value is function_call:
         is_used = scope.script.uses_of(format_expression(statement.target)) - {USE_IN_LOG}
         return ScriptPathOutcome.UNKNOWN if is_used else ScriptPathOutcome.CONTINUES
     if not isinstance(statement, IfStatement):
         return ScriptPathOutcome.UNKNOWN
-    is_true = _test_result(statement.test, call, result)
+    is_true = _test_result(statement.test, function_call, assumed_result)
     if is_true is None:
         return ScriptPathOutcome.UNKNOWN
     taken, other = (statement.then_body, statement.else_body)[:: 1 if is_true else -1]

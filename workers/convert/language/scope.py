@@ -15,7 +15,7 @@ from workers.convert.language.flow_state import (
     UNREACHABLE_CODE_STATE,
     DataFlowFact,
     DataFlowState,
-    state_inside_if_branch,
+    state_in_if_branch,
 )
 from workers.convert.output.code import (
     ANY_TYPE,
@@ -24,11 +24,11 @@ from workers.convert.output.code import (
     NOT_PRECEDENCE,
     TRUE_LITERAL,
     PythonExpression,
+    is_not_converted_placeholder,
     is_side_effect_free,
-    is_unsupported,
     logical_and,
     negate_expression,
-    parse_expression,
+    parse_python_expression,
     quote_python_string,
     split_outside_brackets,
 )
@@ -278,7 +278,7 @@ class TranslationScope:
         """Return True if any of the flow analysis facts, such as "relayed", may be true for a
         request at the current script statement.
         """
-        return any(map(self.flow_state.request_types_with_fact, facts))
+        return any(map(self.flow_state.request_types_where_fact_may_hold, facts))
 
     @property
     def is_kamailio(self) -> bool:
@@ -374,12 +374,12 @@ class TranslationScope:
         ) or self.current_function.variable_usage.get(name)
         return usage is not None and bool(usage.value_types)
 
-    def mark_route_reachable(self, kind: str, name: str) -> str:
+    def mark_route_reachable(self, route_type: str, name: str) -> str:
         """Record that the script uses a route, so that the route will be translated too.
 
         Return the route's key, such as "failure_route[X]".
         """
-        key = f"{kind}[{name}]"
+        key = f"{route_type}[{name}]"
         self.current_function.reachable_route_keys.setdefault(key)
         return key
 
@@ -390,21 +390,31 @@ class TranslationScope:
         kind, _, name = route_key[:-1].partition("[")
         return self.function_name_by_route[kind, name]
 
-    def store_entry_state_of_route(self, route_key: str, state: DataFlowState) -> None:
-        """Record the flow analysis state with which the current route calls `route_key`."""
+    def record_data_flow_at_route_call(
+        self, called_route_key: str, data_flow_state: DataFlowState
+    ) -> None:
+        """Record the flow analysis state with which the current route calls `called_route_key`."""
         calls = self.current_function.flow_state_by_called_route
-        calls[route_key] = calls[route_key].merged_with(state) if route_key in calls else state
+        calls[called_route_key] = (
+            calls[called_route_key].merged_with(data_flow_state)
+            if called_route_key in calls
+            else data_flow_state
+        )
 
-    def emit_side_effects(self, code: PythonExpression) -> None:
+    def emit_expression_as_statement(self, expression: PythonExpression) -> None:
         """Emit an expression as a statement of the generated policy, because only its side effects
         are needed.
 
         Nothing is emitted if the expression has no side effects.
         """
-        text = code.text if code.precedence < NOT_PRECEDENCE else code.text.removeprefix("not ")
-        if is_unsupported(PythonExpression(text)):
+        text = (
+            expression.text
+            if expression.precedence < NOT_PRECEDENCE
+            else expression.text.removeprefix("not ")
+        )
+        if is_not_converted_placeholder(PythonExpression(text)):
             self.emit_line(f"raise NotImplementedError{text.removeprefix('not_converted')}")
-        elif not is_side_effect_free(code):
+        elif not is_side_effect_free(expression):
             *before, last = split_outside_brackets(text, (" or ",))
             line = SimpleStatementNode(
                 re.sub(r"^\((\w+) := (.*)\)$", r"\1 = \2", last.removeprefix(" or "))
@@ -414,7 +424,7 @@ class TranslationScope:
                 return
             test = TRUE_LITERAL
             for item in before:
-                operand = parse_expression(item.removeprefix(" or "), BOOL_TYPE)
+                operand = parse_python_expression(item.removeprefix(" or "), BOOL_TYPE)
                 test = logical_and(test, negate_expression(operand))
             self.emitted_nodes.append(IfNode(test, [line], []))
 
@@ -449,7 +459,7 @@ class TranslationScope:
             for item in walk_expression(condition)
         ):
             return state_before  # here it tests the response's To tag
-        return state_inside_if_branch(state_before, condition, condition_value, self.defines)
+        return state_in_if_branch(state_before, condition, condition_value, self.defines)
 
     # -- unsupported constructs -------------------------------------------------------------------
 
@@ -562,7 +572,9 @@ class TranslationScope:
         is_in_several = max(len(readers), len(writers)) > 1 or len(readers | writers) > 1
         return is_in_several or (usage.may_be_read_from_earlier_route_run and bool(writers))
 
-    def read_variable(self, name: str, kind: str = BOOL_TYPE) -> PythonExpression:
+    def generate_variable_read_code(
+        self, name: str, value_type: str = BOOL_TYPE
+    ) -> PythonExpression:
         """Return the Python code that reads the variable `name`, which stands for a script flag or
         a route's argument. The read is recorded in the variable's usage.
         """
@@ -573,12 +585,12 @@ class TranslationScope:
         if not is_assigned and self.current_function.name in self.routes_that_may_run_repeatedly:
             usage.may_be_read_from_earlier_route_run = True
         if self.must_variable_outlive_function(name):
-            return PythonExpression(f'request.values.get("{name}")', kind)
+            return PythonExpression(f'request.values.get("{name}")', value_type)
         if not is_assigned:
             self.current_function.initial_value_by_variable.setdefault(
-                name, "False" if kind == BOOL_TYPE else "None"
+                name, "False" if value_type == BOOL_TYPE else "None"
             )
-        return PythonExpression(name, kind)
+        return PythonExpression(name, value_type)
 
     def write_variable(self, name: str, value: PythonExpression) -> None:
         """Emit an assignment to a script variable. If the variable is never read, emit only the
@@ -591,7 +603,7 @@ class TranslationScope:
             not self.request_types_that_read_flag(name)
             & self.flow_state.reachable_request_types_mask
         ):
-            self.emit_side_effects(value)
+            self.emit_expression_as_statement(value)
             return
         usage.writing_routes.add(self.current_function.name)
         target = f'request.values["{name}"]' if self.must_variable_outlive_function(name) else name

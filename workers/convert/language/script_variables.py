@@ -37,10 +37,10 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
-    is_unsupported,
+    build_expression_with_default,
+    is_not_converted_placeholder,
     quote_python_string,
     str_literal,
-    with_default,
 )
 from workers.convert.script.index import ScriptIndex
 from workers.convert.script.variable_syntax import ParsedVariable
@@ -77,15 +77,17 @@ _AVP_USAGE_POPPED = "popped"
 _AVP_USAGE_WRITTEN_REPEATEDLY = "repeated"
 
 
-def translate_index(scope: TranslationScope, text: str) -> str:
+def translate_variable_index(scope: TranslationScope, index_text: str) -> str:
     """Translate the index of a script variable, which is a number or another variable, into
     Python.
     """
-    if re.fullmatch(r"-?\d+", text):
-        return str(int(text))
-    if text.startswith("$"):
-        return as_int(translate_variable(scope, text)).as_parenthesized_operand(ADDITION_PRECEDENCE)
-    return scope.report_unsupported(f"[{text}]", "unknown index").text
+    if re.fullmatch(r"-?\d+", index_text):
+        return str(int(index_text))
+    if index_text.startswith("$"):
+        return as_int(translate_variable(scope, index_text)).as_parenthesized_operand(
+            ADDITION_PRECEDENCE
+        )
+    return scope.report_unsupported(f"[{index_text}]", "unknown index").text
 
 
 def sql_result_key(name: str) -> str:
@@ -94,11 +96,11 @@ def sql_result_key(name: str) -> str:
 
 
 def initial_value_from_modparam(
-    scope: TranslationScope, setting: str, name: str
+    scope: TranslationScope, modparam_name: str, variable_name: str
 ) -> PythonExpression:
     """Return the value that a modparam such as `pv.varset` gives a variable; 0 without one."""
-    for line in scope.modparam(setting).splitlines():
-        if line.startswith(f"{name}="):
+    for line in scope.modparam(modparam_name).splitlines():
+        if line.startswith(f"{variable_name}="):
             kind, _, value = line.partition("=")[2].partition(":")
             return as_int(str_literal(value)) if kind.lower() == "i" else str_literal(value)
     return ZERO_LITERAL
@@ -184,7 +186,7 @@ def build_avp_list_expression(
 # -- reading --------------------------------------------------------------------------------------
 
 
-def read_script_variable(
+def translate_script_variable_read(
     scope: TranslationScope, text: str, variable: ParsedVariable
 ) -> PythonExpression:
     """Translate a read of a `$var`, `$avp`, `$xavp`, `$xavu`, `$json` or `$uac_req`."""
@@ -314,7 +316,7 @@ def _read_avp_stack(
         build_avp_list_expression(scope, variable)
         if variable.subscript.startswith("-") and scope.is_kamailio:
             scope.add_report_note("a negative AVP index gives null in Kamailio 5.6, not here")
-        index = f", {translate_index(scope, variable.subscript)}"
+        index = f", {translate_variable_index(scope, variable.subscript)}"
     kind = _union_type(_known_types(scope, name) | {NONE_TYPE})
     return PythonExpression(f'avp(request, "{name}"{index})', kind)
 
@@ -325,7 +327,7 @@ def _read_xavp(
     match = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
     if not match:
         return scope.report_unsupported(text, "only $xavp(name[index]=>field) is supported")
-    index = "" if match[1] in (None, "0") else f", {translate_index(scope, match[1])}"
+    index = "" if match[1] in (None, "0") else f", {translate_variable_index(scope, match[1])}"
     if match[2] is None:
         return PythonExpression(f'avp(request, "{name}"{index})', ANY_TYPE)
     kind = _union_type(_known_types(scope, name) | {NONE_TYPE})
@@ -342,7 +344,7 @@ def generate_json_lookup_code(
         name = as_str(translate_variable(scope, key)) if is_variable else str_literal(key)
         if "$" in key[1:]:
             name = scope.report_unsupported(path, "a key is partly computed at run time")
-        steps.append(name.text if key else translate_index(scope, index))
+        steps.append(name.text if key else translate_variable_index(scope, index))
     return f"read_json_path({', '.join(steps)})"
 
 
@@ -369,13 +371,15 @@ def emit_script_variable_assignment(
     ):
         reason = "only whole variables with a constant name can be assigned"
         reason += ", or `$json(name/key) = value`" * is_member
-        scope.emit_side_effects(scope.report_unsupported(source_text, reason))
+        scope.emit_expression_as_statement(scope.report_unsupported(source_text, reason))
         return
     name = resolved_variable_name(scope, variable)
     value_code = as_int(value_code) if value_code.kind in (BOOL_TYPE, "list") else value_code
     if variable.variable_class in ("var", "vz") and scope.is_kamailio:
-        value_code = with_default(value_code, ZERO_LITERAL)
-    _record_write(scope, name, NONE_TYPE if is_unsupported(value_code) else value_code.kind)
+        value_code = build_expression_with_default(value_code, ZERO_LITERAL)
+    _record_write(
+        scope, name, NONE_TYPE if is_not_converted_placeholder(value_code) else value_code.kind
+    )
     if variable.variable_class == "avp":
         facts = scope.get_variable_usage(f"stack {name}").value_types
         writes = sum(fact.startswith("write") for fact in facts)
@@ -383,8 +387,8 @@ def emit_script_variable_assignment(
         if value_code.kind in NULLABLE_TYPES and variable.subscript != "*":
             facts.add(_AVP_USAGE_POPPED)
         facts |= {_AVP_USAGE_WRITTEN_REPEATEDLY} if _may_statement_run_repeatedly(scope) else set()
-    if is_unsupported(value_code):
-        scope.emit_side_effects(value_code)
+    if is_not_converted_placeholder(value_code):
+        scope.emit_expression_as_statement(value_code)
     elif variable.variable_class == "xavp":
         _write_xavp(scope, source_text, variable, name, value_code)
     elif variable.variable_class == "avp" and (
@@ -438,9 +442,11 @@ def _write_avp_stack(
     if index in ("*", "append"):
         scope.emit_line(f"{stack}[:] = {values}" if index == "*" else f"{stack}.extend({values})")
     elif index.startswith("-"):
-        scope.emit_side_effects(scope.report_unsupported(text, "a negative index is not supported"))
+        scope.emit_expression_as_statement(
+            scope.report_unsupported(text, "a negative index is not supported")
+        )
     else:  # OpenSIPS replaces or removes an existing value, and never adds one
-        at = translate_index(scope, index)
+        at = translate_variable_index(scope, index)
         exists = f"{at} < len({stack})"
         scope.emit_line(f"{stack}[{at} : {at} + 1] = {values} if {exists} else []")
 
@@ -454,8 +460,8 @@ def _write_xavp(
     elif match and not any(match.groups()) and not _has_fields(scope, variable):
         scope.emit_line(f'push_avp(request, "{name}", {code.text})')
     elif match and match[2] and not variable.argument.endswith("]"):
-        index = f", index={translate_index(scope, match[1])}" if match[1] else ""
+        index = f", index={translate_variable_index(scope, match[1])}" if match[1] else ""
         scope.emit_line(f'set_xavp(request, "{name}", "{match[2]}", {code.text}{index})')
     else:
         reason = "only $xavp(name[index]=>field) is supported"
-        scope.emit_side_effects(scope.report_unsupported(text, reason))
+        scope.emit_expression_as_statement(scope.report_unsupported(text, reason))

@@ -56,12 +56,12 @@ def find_periodic_routes(blocks: list[RouteBlock], script: ScriptIndex) -> Itera
             yield PeriodicRoute(called, int(clock[1]["interval"]), [clock[0], line])
 
 
-def build_periodic_functions(
+def translate_timer_and_startup_routes(
     periodic_routes: Iterator[PeriodicRoute],
-    blocks: list[RouteBlock],
-    lines: list[SourceLine],
+    route_blocks: list[RouteBlock],
+    source_lines: list[SourceLine],
     script: ScriptIndex,
-    main: RouteTranslator,
+    main_translator: RouteTranslator,
     report: ReportCollector,
 ) -> Iterator[str]:
     """Yield the source of a policy function for each timer or start-up route of the script.
@@ -69,12 +69,12 @@ def build_periodic_functions(
     A route that needs a SIP message, or has a statement without a translation, is left in the
     conversion report for the operator to review.
     """
-    subroutes = [item for item in blocks if item.route_type == "route" and item.name]
-    taken = {main.python_name_of_route(key) for key in main.route_summaries}
+    subroutes = [item for item in route_blocks if item.route_type == "route" and item.name]
+    taken = {main_translator.python_name_of_route(key) for key in main_translator.route_summaries}
     for block, seconds, settings in periodic_routes:
         route_block = replace(block, route_type="route", name="")
         own, own_report = translate_routes(
-            [route_block, *subroutes], lines, script, dict(main.constants)
+            [route_block, *subroutes], source_lines, script, dict(main_translator.constants)
         )
         body = _adapt_body_to_server(PolicyBuilder(own, "").build_main_function_body())
         if body is None:
@@ -85,7 +85,7 @@ def build_periodic_functions(
         while name in taken:
             name += "_"
         taken.add(name)
-        main.constants |= own.constants
+        main_translator.constants |= own.constants
         for setting in settings:
             rows = setting.first_line, setting.last_line
             report.override_verdict(*rows, f"routing.py, {name}", VERDICT_CONVERTED)

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from workers.convert.language.scope import TranslationScope
 from workers.convert.language.variables import (
     NULL_AS_EMPTY_TRANSFORMATION,
-    translate_format_part,
+    translate_format_string_part,
     translate_variable,
 )
 from workers.convert.output.code import (
@@ -24,11 +24,11 @@ from workers.convert.output.code import (
     PythonExpression,
     as_int,
     as_str,
-    is_unsupported,
-    parse_expression,
+    is_not_converted_placeholder,
+    parse_python_expression,
     quote_python_string,
     regex_literal,
-    strip_none_fallback,
+    strip_or_none_suffix,
 )
 from workers.convert.runtime.values import python_regex
 from workers.convert.script.variable_syntax import split_format_string
@@ -83,7 +83,7 @@ _COMMON_TRANSFORMATIONS: Final = {
         for name in ("md5", "sha1", "sha256", "sha384", "sha512")
     },
     "s.encode.hexa": _Transformation("encode({0}).hex()", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
-    "s.decode.hexa": _Transformation("from_hex({0})", OPTIONAL_STR_TYPE),
+    "s.decode.hexa": _Transformation("decode_hex_string({0})", OPTIONAL_STR_TYPE),
     "s.escape.common": _Transformation(
         r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY
     ),
@@ -98,7 +98,9 @@ _COMMON_TRANSFORMATIONS: Final = {
     ),
     "s.unescape.user": _PERCENT_DECODE_TRANSFORMATION,
     "s.unescape.param": _PERCENT_DECODE_TRANSFORMATION,
-    "param.count": _substring_transformation("len(params_of({0})) or None", kind=OPTIONAL_INT_TYPE),
+    "param.count": _substring_transformation(
+        "len(parse_param_list({0})) or None", kind=OPTIONAL_INT_TYPE
+    ),
 }
 _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.int": _substring_transformation("to_int({0})", kind=OPTIONAL_INT_TYPE),
@@ -107,7 +109,7 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     ),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
     "s.select": _Transformation(
-        'field_at({0}, {1}, {2}, "")', OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"
+        'split_and_get_field({0}, {1}, {2}, "")', OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"
     ),
     "s.strip": _Transformation("{0}[{1}:]", argument_types="i"),
     "s.striptail": _Transformation("{0}[: -{1} or None]", argument_types="i"),
@@ -154,14 +156,14 @@ _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.int": _Transformation(r'to_int_or_zero(re.sub(r"(?<=.)\D.*", "", {0}))', INT_TYPE),
     "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
     "s.select": _Transformation(
-        "field_at({0}, {1}, {2})", OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"
+        "split_and_get_field({0}, {1}, {2})", OPTIONAL_STR_TYPE, _NULL_INPUT_ACCEPTED, "ic"
     ),
     "s.int.text": _Transformation("{0}", STR_TYPE, _EMPTY_INPUT_STAYS_EMPTY),
     "s.index": _Transformation(
-        "none_if_not_found({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"
+        "position_or_none({0}.find({1}))", OPTIONAL_INT_TYPE, argument_types="s"
     ),
     "s.rindex": _Transformation(
-        "none_if_not_found({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"
+        "position_or_none({0}.rfind({1}))", OPTIONAL_INT_TYPE, argument_types="s"
     ),
     "s.triml": _Transformation("{0}.lstrip()"),
     "s.trimr": _Transformation("{0}.rstrip()"),
@@ -200,7 +202,7 @@ def translate_transformation(
     `operand_code`. `source_text` is the variable as written in the script, for reporting an
     unsupported transformation.
     """
-    if is_unsupported(operand_code) or transformation == NULL_AS_EMPTY_TRANSFORMATION:
+    if is_not_converted_placeholder(operand_code) or transformation == NULL_AS_EMPTY_TRANSFORMATION:
         return operand_code
     name, _, rest = transformation.partition(",")
     name = name.strip().lower()
@@ -270,7 +272,7 @@ def _apply_transformation(
             value.text if is_argument else value.as_parenthesized_operand(ATOM_PRECEDENCE),
             *arguments,
         )
-        return parse_expression(text, transformation.result_type)
+        return parse_python_expression(text, transformation.result_type)
 
     if transformation.null_handling == _NULL_INPUT_ACCEPTED:
         return filled(code)
@@ -281,7 +283,7 @@ def _apply_transformation(
     )
     if (
         transformation.null_handling == _EMPTY_INPUT_STAYS_EMPTY
-        and (plain := strip_none_fallback(code)).kind == STR_TYPE
+        and (plain := strip_or_none_suffix(code)).kind == STR_TYPE
     ):
         return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)
     function = f"lambda text: {filled(PythonExpression('text', STR_TYPE)).text}"
@@ -318,7 +320,7 @@ def translate_sed_substitution(
             template += (text := re.sub(r"\\(.)", _convert_replacement_escape, part))
             parts.append(regex_literal(text))
         else:
-            value = as_str(translate_format_part(scope, part)).as_parenthesized_operand(
+            value = as_str(translate_format_string_part(scope, part)).as_parenthesized_operand(
                 ATOM_PRECEDENCE
             )
             parts.append(rf'{value}.replace("\\", r"\\")')

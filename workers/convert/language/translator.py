@@ -9,13 +9,13 @@ from typing import Final
 from workers.convert.functions import destinations, dialogs, messages, relays
 from workers.convert.functions.access import IS_AUTHENTICATED_EXPRESSION
 from workers.convert.language.assignments import translate_assignment
-from workers.convert.language.called_routes import read_route_parameter, translate_route_call
+from workers.convert.language.called_routes import translate_route_call, translate_route_parameter
 from workers.convert.language.conditions import (
     FAILURE_RETURN_CODE,
     RETURN_CODE_READ_PATTERN,
     RETURN_CODES_VALID_ONLY_ON_FAILURE,
     SUCCESS_RETURN_CODE,
-    explain_unreachable,
+    explain_why_code_is_unreachable,
     report_unsupported_error_code_check,
     translate_if,
     translate_rc_variable,
@@ -57,8 +57,8 @@ from workers.convert.output.code import (
     as_int,
     binary_operation,
     int_literal_value,
+    is_not_converted_placeholder,
     is_side_effect_free,
-    is_unsupported,
     negate_expression,
 )
 from workers.convert.output.layout import (
@@ -99,7 +99,7 @@ _READER_BY_VARIABLE_CLASS: Final = {
     **destinations.VARIABLE_READ_TRANSLATORS,
     **relays.VARIABLE_READ_TRANSLATORS,
     **dict.fromkeys(("rc", "retcode", "?"), translate_rc_variable),
-    "param": read_route_parameter,
+    "param": translate_route_parameter,
 }
 _ASSIGNER_BY_VARIABLE_CLASS: Final = (
     destinations.ASSIGNMENT_TRANSLATORS_BY_VARIABLE
@@ -254,7 +254,7 @@ class RouteTranslator(TranslationScope):
         for at, statement in enumerate(statements):
             if not self.flow_state:
                 rows = statement.first_line, statements[-1].last_line
-                reason = explain_unreachable(statements[at - 1] if at else None)
+                reason = explain_why_code_is_unreachable(statements[at - 1] if at else None)
                 self.report.record_verdict(*rows, VERDICT_NOTHING_TO_DO, reason)
                 break
             self.current_block = statements, at
@@ -325,7 +325,7 @@ class RouteTranslator(TranslationScope):
             translate_route_call(self, call)
             return
         code = self.translate_as_condition(call)
-        self.emit_side_effects(code)
+        self.emit_expression_as_statement(code)
         self.return_code = (
             (self.return_code or SUCCESS_RETURN_CODE)
             if code == TRUE_LITERAL and self.return_code not in RETURN_CODES_VALID_ONLY_ON_FAILURE
@@ -352,11 +352,11 @@ class RouteTranslator(TranslationScope):
             report_unsupported_error_code_check(self)
         if code == TRUE_LITERAL and self.return_code in (None, *RETURN_CODES_VALID_ONLY_ON_FAILURE):
             return SUCCESS_RETURN_CODE
-        if is_unsupported(code) or self.return_code not in (
+        if is_not_converted_placeholder(code) or self.return_code not in (
             None,
             *RETURN_CODES_VALID_ONLY_ON_FAILURE,
         ):
-            self.emit_side_effects(code)
+            self.emit_expression_as_statement(code)
             return self.return_code or code._replace(kind=INT_TYPE)
         failure = self.return_code or FAILURE_RETURN_CODE
         if code == FALSE_LITERAL:
@@ -419,7 +419,7 @@ class RouteTranslator(TranslationScope):
         if not self.flow_state:
             return
         if statement.kind in ("drop", "exit") or number == 0 or is_last:
-            self.emit_side_effects(code)
+            self.emit_expression_as_statement(code)
             self.translate_exit(statement.kind == "drop" or self._drops_response(number))
             return
         if number is None and not isinstance(value, FunctionCall):  # 0 ends the script
@@ -463,7 +463,7 @@ class RouteTranslator(TranslationScope):
             DataFlowFact.NOT_YET_REPLIED_OR_RELAYED
         ):
             is_relayed = (
-                self.read_variable("relayed")
+                self.generate_variable_read_code("relayed")
                 if self.may_data_flow_fact_hold(DataFlowFact.REQUEST_RELAYED)
                 else FALSE_LITERAL
             )

@@ -83,23 +83,23 @@ def _tested_methods(test: Expression) -> set[str] | None:
 
 
 def condition_matches_sip_method(
-    condition: Expression, method: str, condition_value: bool = True
+    condition: Expression, method: str, expected_result: bool = True
 ) -> bool:
     """Return True if a script condition checks for `method` and can be true for such a request.
-    With `condition_value=False`, return True if it can be false for one, so that the `else` block
+    With `expected_result=False`, return True if it can be false for one, so that the `else` block
     runs.
     """
     if isinstance(condition, UnaryOperation) and condition.operator == "!":
-        return condition_matches_sip_method(condition.operand, method, not condition_value)
+        return condition_matches_sip_method(condition.operand, method, not expected_result)
     if isinstance(condition, BinaryOperation) and condition.operator == "!=":
         return condition_matches_sip_method(
-            BinaryOperation("==", condition.left, condition.right), method, not condition_value
+            BinaryOperation("==", condition.left, condition.right), method, not expected_result
         )
     if isinstance(condition, BinaryOperation) and condition.operator in ("&&", "||"):
         return condition_matches_sip_method(
-            condition.left, method, condition_value
-        ) or condition_matches_sip_method(condition.right, method, condition_value)
-    return condition_value and method in (methods_tested_by_condition(condition, {}) or ())
+            condition.left, method, expected_result
+        ) or condition_matches_sip_method(condition.right, method, expected_result)
+    return expected_result and method in (methods_tested_by_condition(condition, {}) or ())
 
 
 def called_functions(statement: Statement) -> list[FunctionCall]:

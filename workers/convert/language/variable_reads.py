@@ -12,14 +12,14 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
-from workers.convert.functions.shared_tables import read_table_entry
+from workers.convert.functions.shared_tables import translate_shared_table_read
 from workers.convert.language.flow_state import DataFlowFact
 from workers.convert.language.scope import ROUTING_PHASE_REPLY, TranslationScope
 from workers.convert.language.script_variables import (
     build_avp_list_expression,
-    read_script_variable,
     sql_result_key,
-    translate_index,
+    translate_script_variable_read,
+    translate_variable_index,
 )
 from workers.convert.language.transformations import translate_transformation
 from workers.convert.language.variables import (
@@ -36,7 +36,7 @@ from workers.convert.output.code import (
     STR_TYPE,
     PythonExpression,
     as_str,
-    parse_expression,
+    parse_python_expression,
     quote_python_string,
     str_literal,
     str_literal_value,
@@ -124,8 +124,8 @@ uri_host(request.original_uri) | {STR_TYPE} | od
 request.source.host | {STR_TYPE} | si src_ip
 str(request.source).rpartition(":")[0] | {STR_TYPE} | siz
 request.source.port | {INT_TYPE} | sp
-source_uri(request.source, omits_udp=True) | {STR_TYPE} | su
-source_uri(request.source, omits_udp=False) | {STR_TYPE} | sut
+format_source_address_as_uri(request.source, omits_udp=True) | {STR_TYPE} | su
+format_source_address_as_uri(request.source, omits_udp=False) | {STR_TYPE} | sut
 request.transport | {STR_TYPE} | pr proto socket_in(proto)
 request.socket.rpartition(":")[0].strip("[]") | {STR_TYPE} | Ri socket_in(ip)
 int(request.socket.rpartition(":")[2]) | {INT_TYPE} | Rp socket_in(port)
@@ -151,11 +151,11 @@ int((reply.socket or ":0").rpartition(":")[2]) | {INT_TYPE} | Rp socket_in(port)
 _PYTHON_FOR_KAMAILIO_VARIABLES: Final = f"""
 int(time.time()) | {INT_TYPE} | TS
 name_addr(MESSAGE.headers.get("Route", ""), "uri") | {OPTIONAL_STR_TYPE} | route_uri
-str(port_of(request.original_uri)) | {STR_TYPE} | op
+str(uri_port_or_default(request.original_uri)) | {STR_TYPE} | op
 request.original_uri.params.get("transport", "UDP") | {STR_TYPE} | oP
 """
 _PYTHON_FOR_OPENSIPS_VARIABLES: Final = f"""
-port_of(request.original_uri) | {INT_TYPE} | op
+uri_port_or_default(request.original_uri) | {INT_TYPE} | op
 request.original_uri.params.get("transport", {_SCHEME_TRANSPORT_EXPR}) | {STR_TYPE} | oP
 decode(MESSAGE.body) or None | {OPTIONAL_STR_TYPE} | rb
 item_or_none(MESSAGE.headers.get_all("Contact", split=True)) | {OPTIONAL_STR_TYPE} | ct
@@ -171,7 +171,7 @@ def _message_variables(is_reply: bool, is_kamailio: bool) -> dict[str, PythonExp
     table += _PYTHON_FOR_KAMAILIO_VARIABLES if is_kamailio else _PYTHON_FOR_OPENSIPS_VARIABLES
     table += _PYTHON_FOR_REPLY_VARIABLES if is_reply else _PYTHON_FOR_REQUEST_VARIABLES
     return {
-        name: parse_expression(text, kind)
+        name: parse_python_expression(text, kind)
         for text, kind, names in re.findall(r"(.+?) \| (.+) \| (.+)", table)
         for name in names.split()
         if not (is_reply and "original_uri" in text)
@@ -207,7 +207,7 @@ def _translate_without_transformations(
     scope: TranslationScope, text: str, variable: ParsedVariable
 ) -> PythonExpression:
     if variable.variable_class in SCRIPT_VARIABLE_CLASSES:
-        return read_script_variable(scope, text, variable)
+        return translate_script_variable_read(scope, text, variable)
     if variable.variable_class == "hfl" and not _LIST_HEADER_PATTERN.fullmatch(variable.argument):
         variable = variable._replace(variable_class="hdr")
     if variable.variable_class == "hdr":
@@ -266,7 +266,8 @@ def _translate_sip_header_read(
         separator = ', ","' if scope.is_kamailio else ""
         return PythonExpression(f"join_values({lines}{separator})", OPTIONAL_STR_TYPE)
     return PythonExpression(
-        f"item_or_none({lines}, {translate_index(scope, variable.subscript)})", OPTIONAL_STR_TYPE
+        f"item_or_none({lines}, {translate_variable_index(scope, variable.subscript)})",
+        OPTIONAL_STR_TYPE,
     )
 
 
@@ -328,10 +329,10 @@ def _translate_sql_result(
     name, _, selector = variable.argument.replace(" ", "").partition("=>")
     result = f"request.values.get({sql_result_key(name)})"
     if selector == "rows":
-        return PythonExpression(f"len(sql_column({result}, 0))", INT_TYPE)
+        return PythonExpression(f"len(sql_column_values({result}, 0))", INT_TYPE)
     if not (match := re.fullmatch(r"\[([^,]+),([^,]+)\]", selector)):
         return None
-    row, column = (translate_index(scope, group) for group in match.groups())
+    row, column = (translate_variable_index(scope, group) for group in match.groups())
     return PythonExpression(f"sql_cell({result}, {row}, {column})", ANY_TYPE)
 
 
@@ -360,7 +361,7 @@ _TRANSLATOR_BY_VARIABLE_CLASS: Final[
     "_s": lambda scope, named: translate_interpolated_string(scope, named.argument),
     **dict.fromkeys(("time", "timef"), _translate_formatted_time),
     **dict.fromkeys(("def", "defn", "defv"), _translate_preprocessor_define),
-    **dict.fromkeys(("sht", "shtinc", "shtdec", "shv"), read_table_entry),
+    **dict.fromkeys(("sht", "shtinc", "shtdec", "shv"), translate_shared_table_read),
     **dict.fromkeys(("hdrc", "hdrcnt"), _translate_sip_header_read),
     **dict.fromkeys(("dlg_var", "dlg_val"), _translate_dialog_variable),
     **dict.fromkeys(("null", "NULL"), lambda scope, named: NONE_LITERAL),

@@ -15,11 +15,11 @@ from workers.convert.output.code import (
     STR_TYPE,
     PythonExpression,
     as_str,
+    build_expression_with_default,
     concatenate,
     quote_python_string,
     str_literal,
     str_literal_value,
-    with_default,
 )
 from workers.convert.script.grammar import (
     Expression,
@@ -154,16 +154,18 @@ def keep_numeric_variable_as_text(value: Expression) -> Expression:
     return Variable(format_expression(value)[:-2] + ".text})") if is_number else value
 
 
-def translate_format_part(scope: TranslationScope, part: str | Variable) -> PythonExpression:
+def translate_format_string_part(
+    scope: TranslationScope, literal_or_variable: str | Variable
+) -> PythonExpression:
     """Translate one literal or variable of a format string. The result has a nullable type if the
     original could print it as "<null>".
     """
-    if isinstance(part, str):
-        return str_literal(part)
-    code = scope.translate_value_expression(keep_numeric_variable_as_text(part))
+    if isinstance(literal_or_variable, str):
+        return str_literal(literal_or_variable)
+    code = scope.translate_value_expression(keep_numeric_variable_as_text(literal_or_variable))
     # Kamailio's transformations and $route_uri never yield null: they fail, and print nothing.
-    changes = parse_variable(part.text).transformations
-    can_fail = changes or parse_variable(part.text).variable_class == "route_uri"
+    changes = parse_variable(literal_or_variable.text).transformations
+    can_fail = changes or parse_variable(literal_or_variable.text).variable_class == "route_uri"
     return (
         as_str(code)
         if (scope.is_kamailio and can_fail) or NULL_AS_EMPTY_TRANSFORMATION in changes
@@ -179,7 +181,7 @@ def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
     if len(parts) == 1:
         is_text = parts[0].kind in (OPTIONAL_STR_TYPE, NONE_TYPE)
         if is_text or parts[0].kind not in NULLABLE_TYPES:
-            return as_str(with_default(parts[0], str_literal("<null>")))
+            return as_str(build_expression_with_default(parts[0], str_literal("<null>")))
     texts = map(str_literal_value, parts)
     template = "".join(
         "{}" if item is None else re.sub("[{}]", r"\g<0>\g<0>", item) for item in texts
@@ -193,7 +195,7 @@ def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
 def translate_interpolated_string(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a string with embedded variables into a str expression; null is "<null>"."""
     return join_format_parts(
-        [translate_format_part(scope, item) for item in split_format_string(text)]
+        [translate_format_string_part(scope, item) for item in split_format_string(text)]
     )
 
 

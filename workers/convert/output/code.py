@@ -76,9 +76,10 @@ _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
         *functions_defined_in_module(values).keys() - values.FUNCTIONS_WITH_SIDE_EFFECTS,
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
-            " auth_failure_code failure_status is_timeout port_of find_contacts is_first_hop"
+            " auth_failure_code failure_status is_timeout uri_port_or_default find_contacts"
+            " is_first_hop"
             " is_gateway has_stored_branch_flag display_name replace_uri_user_or_host"
-            " is_myself is_nat_contact nat_test .get .get_all .table"
+            " is_myself is_contact_behind_nat nat_test .get .get_all .table"
             " .is_local .is_local_domain .find_gateway .check_source_address .profile_size .lower"
             " .upper .startswith .endswith .strip .lstrip .rstrip .split .join .partition .find"
             " .rpartition .rfind .replace .search .match .fullmatch .findall .sub .hex .time"
@@ -90,7 +91,7 @@ _COMPARISON_PATTERN: Final = re.compile(r" not in | in | is not None$| is None$|
 
 
 @cache
-def parse_expression(text: str, kind: str = ANY_TYPE) -> PythonExpression:
+def parse_python_expression(python_source: str, value_type: str = ANY_TYPE) -> PythonExpression:
     """Return Python source as an expression with the precedence of its outermost operator."""
     operators_by_precedence = {
         TERNARY_PRECEDENCE: (" if ",),
@@ -99,10 +100,10 @@ def parse_expression(text: str, kind: str = ANY_TYPE) -> PythonExpression:
         COMPARISON_PRECEDENCE: (" == ", " != ", " <", " >", " in ", " is "),
         ADDITION_PRECEDENCE: (" ",),
     }
-    levels = [NOT_PRECEDENCE if text.startswith("not ") else ATOM_PRECEDENCE]
+    levels = [NOT_PRECEDENCE if python_source.startswith("not ") else ATOM_PRECEDENCE]
     for level, operators in operators_by_precedence.items():
-        levels += [level] * (len(split_outside_brackets(text, operators)) > 1)
-    return PythonExpression(text, kind, min(levels))
+        levels += [level] * (len(split_outside_brackets(python_source, operators)) > 1)
+    return PythonExpression(python_source, value_type, min(levels))
 
 
 def binary_operation(
@@ -186,7 +187,7 @@ def negate_expression(value: PythonExpression) -> PythonExpression:
     if value in (TRUE_LITERAL, FALSE_LITERAL):
         return FALSE_LITERAL if value == TRUE_LITERAL else TRUE_LITERAL
     if value.text.startswith("not ") and value.precedence == NOT_PRECEDENCE:
-        return parse_expression(value.text[4:])
+        return parse_python_expression(value.text[4:])
     if value.precedence == COMPARISON_PRECEDENCE:
         operators = _COMPARISON_PATTERN.findall(value.text)
         is_last = len(operators) == 1 and operators[0].endswith("None")
@@ -255,27 +256,31 @@ def int_literal_value(value: PythonExpression) -> int | None:
     return int(value.text) if re.fullmatch(r"-?\d+", value.text) else None
 
 
-def is_unsupported(value: PythonExpression) -> bool:
+def is_not_converted_placeholder(expression: PythonExpression) -> bool:
     """Return True if generated code is only the placeholder for an unsupported script construct."""
-    return bool(re.fullmatch(rf"not_converted\((?:{STRING_LITERAL_REGEX})\)", value.text))
+    return bool(re.fullmatch(rf"not_converted\((?:{STRING_LITERAL_REGEX})\)", expression.text))
 
 
-def strip_none_fallback(value: PythonExpression) -> PythonExpression:
+def strip_or_none_suffix(expression: PythonExpression) -> PythonExpression:
     """Strip a trailing `or None` from a generated expression.
 
     That suffix is added where an empty part of a SIP message must read as null in the script.
     """
-    plain = value.text.removesuffix(" or None")
-    if plain == value.text or value.kind not in (OPTIONAL_STR_TYPE, OPTIONAL_INT_TYPE):
-        return value
+    plain = expression.text.removesuffix(" or None")
+    if plain == expression.text or expression.kind not in (OPTIONAL_STR_TYPE, OPTIONAL_INT_TYPE):
+        return expression
     if plain.startswith(("name_addr(", "param_value(", "uri_par")):  # None for malformed text
         return PythonExpression(f'{plain} or ""', STR_TYPE, OR_PRECEDENCE)
-    return parse_expression(plain, STR_TYPE if value.kind == OPTIONAL_STR_TYPE else INT_TYPE)
+    return parse_python_expression(
+        plain, STR_TYPE if expression.kind == OPTIONAL_STR_TYPE else INT_TYPE
+    )
 
 
-def with_default(value: PythonExpression, default: PythonExpression) -> PythonExpression:
+def build_expression_with_default(
+    value: PythonExpression, default: PythonExpression
+) -> PythonExpression:
     """Return an expression that yields the constant `default` where `value` yields None."""
-    if value.kind not in NULLABLE_TYPES or is_unsupported(value):
+    if value.kind not in NULLABLE_TYPES or is_not_converted_placeholder(value):
         return value
     if value.kind == NONE_TYPE:
         return default
@@ -283,12 +288,12 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
         (OPTIONAL_STR_TYPE, STR_TYPE),
         (OPTIONAL_INT_TYPE, INT_TYPE),
     )
-    kind, plain = default.kind if is_same else STR_OR_INT_TYPE, strip_none_fallback(value)
+    kind, plain = default.kind if is_same else STR_OR_INT_TYPE, strip_or_none_suffix(value)
     is_empty = is_same and default.text in ('""', "0")
     if plain != value and is_empty:
         return plain
     if plain != value:
-        return parse_expression(value.text.removesuffix("None") + default.text, kind)
+        return parse_python_expression(value.text.removesuffix("None") + default.text, kind)
     last = split_outside_brackets(value.text, (".",))[-1]
     has_one_argument = len(split_outside_brackets(last[5:-1], (",",))) == 1
     is_get = value.precedence == ATOM_PRECEDENCE and last.startswith(".get(") and last[-1] == ")"
@@ -302,10 +307,10 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
 
 def as_str(value: PythonExpression) -> PythonExpression:
     """Convert an expression to one that yields a str; null becomes ""."""
-    if value.kind == STR_TYPE or is_unsupported(value):
+    if value.kind == STR_TYPE or is_not_converted_placeholder(value):
         return value
     if value.kind in (OPTIONAL_STR_TYPE, NONE_TYPE):
-        return with_default(value, str_literal(""))
+        return build_expression_with_default(value, str_literal(""))
     if value.kind in (INT_TYPE, BOOL_TYPE, STR_OR_INT_TYPE):
         text = (value if value.kind == STR_OR_INT_TYPE else as_int(value)).text
         is_constant = re.fullmatch(r"-?\d+", text)
@@ -320,24 +325,24 @@ def as_bool(test: PythonExpression) -> PythonExpression:
         NOT_PRECEDENCE,
     )
     is_plain |= test.precedence == ATOM_PRECEDENCE and test.text.startswith("bool(")
-    if is_unsupported(test) or (is_plain and test.kind == BOOL_TYPE):
+    if is_not_converted_placeholder(test) or (is_plain and test.kind == BOOL_TYPE):
         return test
     return PythonExpression(f"bool({test.text})", BOOL_TYPE)
 
 
 def as_int(value: PythonExpression) -> PythonExpression:
     """Convert an expression to one that yields an int. Null and non-numeric text become 0."""
-    if value.kind == INT_TYPE or is_unsupported(value):
+    if value.kind == INT_TYPE or is_not_converted_placeholder(value):
         return value
     if value in (TRUE_LITERAL, FALSE_LITERAL):
         return PythonExpression(str(int(value == TRUE_LITERAL)), INT_TYPE)
     if value.kind in (BOOL_TYPE, "list"):
         return PythonExpression(f"int({as_bool(value).text})", INT_TYPE)
     if value.kind in (OPTIONAL_INT_TYPE, NONE_TYPE):
-        return with_default(value, PythonExpression("0", INT_TYPE))
+        return build_expression_with_default(value, PythonExpression("0", INT_TYPE))
     if (text := str_literal_value(value)) is not None:
         return PythonExpression(str(to_int_or_zero(text)), INT_TYPE)
-    return PythonExpression(f"to_int_or_zero({strip_none_fallback(value).text})", INT_TYPE)
+    return PythonExpression(f"to_int_or_zero({strip_or_none_suffix(value).text})", INT_TYPE)
 
 
 def concatenate(parts: list[PythonExpression]) -> PythonExpression:

@@ -28,14 +28,14 @@ _COMMENTED_OUT_CODE_PATTERN: Final = re.compile(
 
 
 @dataclass(slots=True)
-class CodeNode:
+class GeneratedStatementNode:
     """Base class of generated Python statements, with the comments that precede them."""
 
     comments: list[str] = field(default_factory=list, kw_only=True)
 
 
 @dataclass(slots=True)
-class SimpleStatementNode(CodeNode):
+class SimpleStatementNode(GeneratedStatementNode):
     """A generated simple statement, with an optional trailing comment."""
 
     text: str
@@ -43,34 +43,34 @@ class SimpleStatementNode(CodeNode):
 
 
 @dataclass(slots=True)
-class IfNode(CodeNode):
+class IfNode(GeneratedStatementNode):
     """A generated `if` statement."""
 
     test: PythonExpression
-    then_body: list[CodeNode]
-    else_body: list[CodeNode]
+    then_body: list[GeneratedStatementNode]
+    else_body: list[GeneratedStatementNode]
 
 
 @dataclass(slots=True)
-class LoopNode(CodeNode):
+class LoopNode(GeneratedStatementNode):
     """A generated `for` loop. `test` is the expression that it iterates over."""
 
     test: PythonExpression
-    body: list[CodeNode]
+    body: list[GeneratedStatementNode]
 
 
 @dataclass(slots=True)
-class JumpNode(CodeNode):
+class JumpNode(GeneratedStatementNode):
     """A generated jump that ends the whole script ("exit") or only this route ("return")."""
 
     kind: str
     value: str = ""
 
 
-CodeNodes = list[CodeNode]
+CodeNodes = list[GeneratedStatementNode]
 
 
-def walk_nodes(nodes: CodeNodes) -> Iterator[CodeNode]:
+def walk_nodes(nodes: CodeNodes) -> Iterator[GeneratedStatementNode]:
     """Yield all nodes of a tree, in the order of the code."""
     waiting = nodes[::-1]
     while waiting:
@@ -281,7 +281,7 @@ def _merge_nested_ifs(if_node: IfNode) -> IfNode:
     return IfNode(test, inner.then_body, [], comments=if_node.comments + inner.comments)
 
 
-def flatten_code(nodes: CodeNodes) -> str:
+def join_code_nodes_into_text(nodes: CodeNodes) -> str:
     """Return all code in a node tree as one string, for searching."""
     return "\n".join(
         node.test.text
@@ -314,7 +314,7 @@ def simplify_nodes(nodes: CodeNodes) -> CodeNodes:
     return code_nodes
 
 
-def _drop_redundant_return(nodes: CodeNodes, end: CodeNode) -> None:
+def _drop_redundant_return(nodes: CodeNodes, end: GeneratedStatementNode) -> None:
     """Replace the last `if` in `nodes` by its condition, if that calls a route function and the
     `if` body is the same jump as `end`, the statement that follows.
 

@@ -33,7 +33,7 @@ from workers.convert.output.layout import (
     SimpleStatementNode,
     always_ends_in_jump,
     comments_to_plain_text,
-    flatten_code,
+    join_code_nodes_into_text,
 )
 from workers.convert.runtime.source import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPER_FUNCTION
 from workers.convert.script.grammar import RouteBlock
@@ -132,7 +132,9 @@ class PolicyBuilder:
         sipherd would follow, and methods in lower case. For B2BUA calls, it also relays in-dialog
         requests.
         """
-        text = "".join(flatten_code(route.code_nodes) for route in self.translated_routes.values())
+        text = "".join(
+            join_code_nodes_into_text(route.code_nodes) for route in self.translated_routes.values()
+        )
         main = self.translated_routes.get(MAIN_ROUTE) or TranslatedRouteSummary()
         if SCRIPT_PROPERTY_CHECKS_PRELOADED_ROUTE not in self.translator.constants and re.search(
             r"relay\w*\(", text
@@ -196,7 +198,7 @@ class PolicyBuilder:
         callers: dict[str, set[str]] = {key: set() for key in used}
         waiting = []
         for key in used:
-            text = flatten_code(self.translated_routes[key].code_nodes)
+            text = join_code_nodes_into_text(self.translated_routes[key].code_nodes)
             names = _identifiers_in_code(text)
             if "await" in names or key == MAIN_ROUTE or key.startswith(("failure_", "branch_")):
                 waiting.append(key)

@@ -27,13 +27,16 @@ def is_myself(request: sipherd.Request, text: str, accepts_uri: bool = True) -> 
         return False
 
 
-def pike_check(request: sipherd.Request, hits: Any, limit: int, seconds: int) -> bool:
-    """Implement `pike_check_req()`: count the request in the table `hits`, and return False if its
-    source has sent `limit` requests in this or the previous interval of `seconds`.
+def pike_check(
+    request: sipherd.Request, request_count_table: Any, limit: int, interval_s: int
+) -> bool:
+    """Implement `pike_check_req()`: count the request in the table `request_count_table`, and
+    return False if its source has sent `limit` requests in this or the previous interval of
+    `interval_s`.
     """
-    host, interval = request.source.host, int(time.time() // seconds)
-    current = hits.increment(f"{host} {interval}")
-    return bool(max(current, hits.get(f"{host} {interval - 1}") or 0) < limit)
+    host, interval = request.source.host, int(time.time() // interval_s)
+    current = request_count_table.increment(f"{host} {interval}")
+    return bool(max(current, request_count_table.get(f"{host} {interval - 1}") or 0) < limit)
 
 
 def auth_failure_code(request: sipherd.Request) -> int:
@@ -90,7 +93,7 @@ def is_known_method(method: str, *extensions: str) -> bool:
     return bool(re.fullmatch(standard, method.upper())) or method.upper() in extensions
 
 
-def run_sql_with_numbers(request: sipherd.Server, start_statement: Any) -> Any:
+def run_sql_with_unquoted_variables(request: sipherd.Server, start_statement: Any) -> Any:
     """Call `start_statement`, which starts an SQL statement with unquoted variables, and return its
     awaitable result. An empty variable makes the statement fail, as in the original. Other text
     that is not a number raises ValueError, so that it cannot pass a blocklist, except for a BYE.
@@ -111,7 +114,7 @@ def as_awaitable(value: Any) -> Any:
     return value
 
 
-def raise_if_lookup_hit_limit(request: sipherd.Server, result: Any) -> Any:
+def raise_if_query_hit_limit(request: sipherd.Server, result: Any) -> Any:
     """Return the result of an SQL statement or HTTP request, or raise RuntimeError if it hit a
     limit that only sipherd has: result size, number of lookups or SQL timeout. The SIP request then
     gets 500, because treating the failure as "not found" could let it pass a blocklist. A BYE

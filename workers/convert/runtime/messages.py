@@ -27,7 +27,7 @@ def set_dialog_timeout(request: sipherd.Request, seconds: int | None) -> None:
         request.create_dialog(timeout=min(seconds, 365 * 86_400))
 
 
-def header_pairs(text: str) -> list[tuple[str, str]]:
+def parse_header_names_and_values(text: str) -> list[tuple[str, str]]:
     """Split header lines into their names and values."""
     lines = (line.partition(":") for line in re.sub(r"\r?\n[ \t]+", " ", text).split("\n"))
     return [(name.strip(), value.strip()) for name, colon, value in lines if colon]
@@ -84,7 +84,7 @@ def substitute_header_lines(
     new = substitute(old, pattern, replacement, count) if re.search(pattern, old) else None
     if new is not None:
         del message.headers[name]
-        for line in header_pairs(new):
+        for line in parse_header_names_and_values(new):
             message.headers.append(*line)
     return new is not None
 
@@ -147,7 +147,7 @@ def save_binding_with_nat_flag(request: sipherd.Request, **flag: Any) -> bool:
     return request.save() if request.behind_nat else save_binding_with_flags(request, **flag)
 
 
-def registered_contact(request: sipherd.Request, target: Any) -> Any:
+def find_registered_contact_for_target(request: sipherd.Request, target: Any) -> Any:
     """Return the registered contact whose branch flags apply to `target`, or None. `target`
     defaults to the current destination. The contact that `lookup()` found still applies after the
     script has set `$du`. In a Kamailio script, it also applies after a branch has failed.
@@ -164,15 +164,15 @@ def has_stored_branch_flag(request: sipherd.Request, name: str, target: Any = No
     """Return True if the branch flag `name` was set when the contact that `lookup()` found was
     registered. `save_binding_with_flags()` stores these flags.
     """
-    if not (contact := registered_contact(request, target)):
+    if not (contact := find_registered_contact_for_target(request, target)):
         return False
     key = branch_flags_key(contact.aor.partition("@")[0], contact.uri)
     return name in str(request.table("branch_flags").get(key, "")).split()
 
 
-def is_nat_contact(request: sipherd.Request, target: Any = None) -> bool:
+def is_contact_behind_nat(request: sipherd.Request, target: Any = None) -> bool:
     """Return True if sipherd has detected that the contact from `lookup()` is behind NAT."""
-    return bool(getattr(registered_contact(request, target), "behind_nat", False))
+    return bool(getattr(find_registered_contact_for_target(request, target), "behind_nat", False))
 
 
 def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: int) -> bool:

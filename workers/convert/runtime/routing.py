@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from workers.convert.runtime.access import raise_if_lookup_hit_limit
+from workers.convert.runtime.access import raise_if_query_hit_limit
 from workers.convert.runtime.values import sql_cell, uri_part
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def set_uri_from_sql_result(request: sipherd.Request, result: sipherd.SqlResult)
     return bool(uri)
 
 
-def port_of(uri: Any) -> int:
+def uri_port_or_default(uri: Any) -> int:
     """Return the port of a URI, or the default port of its transport."""
     is_tls = re.search(";transport=tls" if IS_KAMAILIO else "^sips:|;transport=tls", str(uri), re.I)
     return int(uri_part(str(uri), "port") or (5061 if is_tls else 5060))
@@ -158,7 +158,7 @@ def destination_uri(request: sipherd.Request) -> str | None:
     return str(getattr(destination, "uri", destination)) if destination else None
 
 
-def set_destination(request: sipherd.Request, next_hop: str | None) -> None:
+def set_destination_uri(request: sipherd.Request, next_hop: str | None) -> None:
     """Set the request's next hop, as `$du = next_hop` does in OpenSIPS and Kamailio. If `lookup()`
     has found a contact with a Path, that Path is still used.
     """
@@ -257,7 +257,7 @@ def is_remote_target(request: sipherd.Request, next_hop: str) -> bool:
     """Return True if `next_hop` only repeats the host, port and transport of the Request-URI."""
     uris = sipherd.Uri(next_hop), request.uri
     hops = {
-        (uri.scheme, uri.host, port_of(uri), uri.params.get("transport", "udp").lower())
+        (uri.scheme, uri.host, uri_port_or_default(uri), uri.params.get("transport", "udp").lower())
         for uri in uris
     }
     return len(hops) == 1 and not request.has_route and not any("maddr" in u.params for u in uris)
@@ -491,7 +491,9 @@ def find_gateway_of_request_uri(request: sipherd.Request) -> sipherd.Gateway | N
     gateway: sipherd.Gateway | None = request.values.get("uri_gateway")
     if gateway is None or request.has_route:
         return None
-    default_port = port_of(gateway.uri.replace(port=0))  # the caller's scheme does not count
+    default_port = uri_port_or_default(
+        gateway.uri.replace(port=0)
+    )  # the caller's scheme does not count
     selected, current = (
         (uri.host, uri.port or default_port, uri.params.get("transport", "udp").lower())
         for uri in (gateway.uri, request.uri)
@@ -540,14 +542,14 @@ async def is_gateway_of_type(
         return False
     statement = "SELECT address FROM dr_gateways WHERE type = :type AND address LIKE :host"
     query = request.sql_query(statement, type=gateway_type, host=f"%{gateway.uri.host}%")
-    for row in raise_if_lookup_hit_limit(
+    for row in raise_if_query_hit_limit(
         request, await query
     ).rows:  # several gateways may share the address
         try:
             uri = sipherd.Uri(re.sub("(?i)^(?!sips?:)", "sip:", row["address"]))
         except ValueError:  # a malformed row is not a gateway
             continue
-        if uri.host == gateway.uri.host and (not port or port_of(uri) in (1, port)):
+        if uri.host == gateway.uri.host and (not port or uri_port_or_default(uri) in (1, port)):
             return True
     return False
 

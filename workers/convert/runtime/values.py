@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 # The converter omits a call of any other function in this module if its result is unused.
 FUNCTIONS_WITH_SIDE_EFFECTS = frozenset({
     "change_user", "create_dialog", "delete_avp", "increment_table_entry", "push_avp",
-    "set_dialog_variable", "set_table_entry", "set_var", "set_xavp", "store_in_dialog",
+    "set_dialog_variable", "set_table_entry", "set_var", "set_xavp", "store_dialog_variable",
     "substitute_in_avp",
 })  # fmt: skip
 
@@ -101,9 +101,9 @@ def divide_toward_zero(number: int, divisor: int) -> int:
     return magnitude if (number < 0) == (divisor < 0) else -magnitude
 
 
-def remainder(number: int, by: int) -> int:
+def remainder(dividend: int, divisor: int) -> int:
     """Return the remainder with the sign of the dividend: -7 % 3 is -1."""
-    return number - by * divide_toward_zero(number, by) if by else 0
+    return dividend - divisor * divide_toward_zero(dividend, divisor) if divisor else 0
 
 
 def return_code(value: Any) -> int:
@@ -132,19 +132,19 @@ def item_or_none(values: list[Any], index: int = 0) -> Any:
 
 
 @functools.cache
-def worker_variables() -> dict[str, Any]:
+def get_per_worker_script_variables() -> dict[str, Any]:
     """Return the dict in which this worker process keeps `$var()` values between requests."""
     return {}
 
 
 def var(request: sipherd.Request, name: str, initial: Any = None) -> Any:
     """Read `$var(name)`. Until the current request sets it, it keeps an earlier request's value."""
-    return request.values.get(name, worker_variables().get(name, initial))
+    return request.values.get(name, get_per_worker_script_variables().get(name, initial))
 
 
 def set_var(request: sipherd.Request, name: str, value: Any) -> None:
     """Implement `$var(name) = value`. The value also persists for this worker's later requests."""
-    request.values[name] = worker_variables()[name] = value
+    request.values[name] = get_per_worker_script_variables()[name] = value
 
 
 def server_with_script_variables(server: sipherd.Server) -> Any:
@@ -214,10 +214,10 @@ def set_dialog_variable(
     if creates and request.dialog is None and request.method == "INVITE" and not request.in_dialog:
         request.create_dialog()
     request.values[f"dlg {name}"] = text = None if value is None else str(value)
-    store_in_dialog(request, name, text)
+    store_dialog_variable(request, name, text)
 
 
-def store_in_dialog(request: sipherd.Request, name: str, text: str | None) -> None:
+def store_dialog_variable(request: sipherd.Request, name: str, text: str | None) -> None:
     """Store a variable in the dialog, if there is one. Log an error if the value does not fit."""
     dialog = request.dialog
     if dialog and not dialog.set_variable(name, text) and dialog.state != "terminated":
@@ -232,7 +232,7 @@ def create_dialog(request: sipherd.Request, flags: str = "") -> bool:
     is_created = request.create_dialog(flags)
     for key, value in request.values.items():
         if key.startswith("dlg "):
-            store_in_dialog(request, key[len("dlg ") :], value)
+            store_dialog_variable(request, key[len("dlg ") :], value)
     return is_created
 
 
@@ -289,7 +289,7 @@ def credentials_field(request: sipherd.Request, name: str) -> str | None:
     lines = headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
     if user and name in ("user", "realm"):
         return str(user.name if name == "user" else user.realm)
-    pairs = [pair for line in lines for pair in params_of(line[len("Digest") :], ",")]
+    pairs = [pair for line in lines for pair in parse_param_list(line[len("Digest") :], ",")]
     names = [value for key, value in pairs if key.lower() == "username"]
     if len(set(names)) != 1 or len(names) != len(re.findall(r"(?i)username\W*=", " ".join(lines))):
         return ", ".join(lines) or None
@@ -303,7 +303,8 @@ def has_credentials(request: sipherd.Request, realm: str) -> bool:
     headers = request.received.headers
     lines = headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
     return any(
-        ("realm", realm.lower()) in params_of(line[len("Digest") :].lower(), ",") for line in lines
+        ("realm", realm.lower()) in parse_param_list(line[len("Digest") :].lower(), ",")
+        for line in lines
     )
 
 
@@ -343,7 +344,7 @@ def change_user(request: sipherd.Request, user: str) -> None:
         request.change_uri(user=user.replace(" ", "%20"))
 
 
-def source_uri(address: sipherd.Address, omits_udp: bool) -> str:
+def format_source_address_as_uri(address: sipherd.Address, omits_udp: bool) -> str:
     """Return a request's source address as a SIP URI with a transport parameter, for `$su` and
     `$sut`. With `omits_udp`, ";transport=udp" is left out.
     """
@@ -375,9 +376,15 @@ def sdp_lines(sdp: str, prefix: str) -> list[str]:
     return [line for line in re.split(r"\r?\n", sdp) if prefix and line.startswith(prefix)]
 
 
-def sdp_media_line_fields(sdp: str, start: int, end: int | None = None) -> list[str]:
+def sdp_media_line_fields(
+    sdp: str, start_field_index: int, end_field_index: int | None = None
+) -> list[str]:
     """Return a slice of the fields of all `m=` lines: media, port, transport and payload types."""
-    return [field for line in sdp_lines(sdp, "m=") for field in line[2:].split()[start:end]]
+    return [
+        field
+        for line in sdp_lines(sdp, "m=")
+        for field in line[2:].split()[start_field_index:end_field_index]
+    ]
 
 
 def has_codec(sdp: str, names: str) -> bool:
@@ -409,13 +416,15 @@ def substring(text: str, start: int, length: int) -> str | None:
     return text[start:][: length or None] if -len(text) <= start < len(text) else None
 
 
-def field_at(value: Any, index: int, separator: str, default: str | None = None) -> str | None:
+def split_and_get_field(
+    value: Any, index: int, separator: str, default: str | None = None
+) -> str | None:
     """Implement `{s.select,index,separator}`: split a value and return one field, or `default`."""
     fields = str(value).split(separator)
     return None if value is None else if_null(item_or_none(fields, index), default)
 
 
-def none_if_not_found(position: int) -> int | None:
+def position_or_none(position: int) -> int | None:
     """Return the position that `str.find()` has found, or None if it found nothing (-1). This is
     the result of `{s.index}` and `{s.rindex}`.
     """
@@ -439,7 +448,7 @@ def from_base64(text: str, needs_padding: bool = True) -> str | None:
         return None
 
 
-def from_hex(text: str) -> str | None:
+def decode_hex_string(text: str) -> str | None:
     """Decode pairs of hex digits, and ignore an odd last character; None for other text."""
     match = re.fullmatch(r"(?s)((?:[0-9a-fA-F]{2})*).?", text)
     return decode(bytes.fromhex(match[1])) if match else None
@@ -504,7 +513,7 @@ def parse_to_header_part(text: str, part: str) -> str | None:
     return None if is_list else name_addr(text, part)
 
 
-def params_of(text: str, separator: str = ";") -> list[tuple[str, str]]:
+def parse_param_list(text: str, separator: str = ";") -> list[tuple[str, str]]:
     """Parse a parameter list such as `a=1;b="x"` into (name, unquoted value) pairs."""
     mark = re.escape(separator)
     if separator != ",":  # a comma starts the next value of a header
@@ -521,7 +530,9 @@ def param_value(
 
     Of repeated parameters, OpenSIPS (no `default`) takes the first, and Kamailio the last.
     """
-    values = [value for key, value in params_of(text, separator) if key.lower() == name.lower()]
+    values = [
+        value for key, value in parse_param_list(text, separator) if key.lower() == name.lower()
+    ]
     return values[0 if default is None else -1] if values else default if text else None
 
 
@@ -629,7 +640,7 @@ def to_numeric_sql_parameter(value: Any) -> int | float | None:
     return float(value) if "." in str(value) else to_int(value)
 
 
-def sql_column(result: sipherd.SqlResult | None, index: int) -> list[Any]:
+def sql_column_values(result: sipherd.SqlResult | None, index: int) -> list[Any]:
     """Return the values in column `index` of an SQL result, one per row, each as an int, a str or
     None.
     """
@@ -641,12 +652,12 @@ def sql_column(result: sipherd.SqlResult | None, index: int) -> list[Any]:
 
 def sql_cell(result: sipherd.SqlResult | None, row: int, index: int) -> Any:
     """Implement `$dbr(result=>[row,index])`: return one cell of an SQL result, or None."""
-    return item_or_none(sql_column(result, index), row)
+    return item_or_none(sql_column_values(result, index), row)
 
 
 def xavp_rows(result: sipherd.SqlResult) -> list[dict[str, list[Any]]]:
     """Convert the rows of an SQL result to XAVP values: one dict per row, keyed by column name."""
-    columns = {name: sql_column(result, at) for at, name in enumerate(result.first)}
+    columns = {name: sql_column_values(result, at) for at, name in enumerate(result.first)}
     return [{name: [columns[name][at]] for name in row} for at, row in enumerate(result.rows)]
 
 

@@ -368,12 +368,14 @@ def _negate_condition_text(name: str) -> str:
     return name.replace("is not", "is") if "is not" in name else name.replace(" is ", " is not ")
 
 
-def unmet_ifdef_conditions(remarks: list[PreprocessorNote]) -> dict[str, None]:
+def unmet_ifdef_conditions(preprocessor_notes: list[PreprocessorNote]) -> dict[str, None]:
     """Return the distinct preprocessor conditions, such as `#!ifdef`, that excluded script lines.
 
     Only conditions that could be met by defining a name are included.
     """
     texts = (
-        remark.text.removeprefix("skipped: ") for remark in remarks if "skipped: " in remark.text
+        remark.text.removeprefix("skipped: ")
+        for remark in preprocessor_notes
+        if "skipped: " in remark.text
     )
     return dict.fromkeys(text for text in texts if not text.endswith(" is defined"))

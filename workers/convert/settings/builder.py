@@ -224,7 +224,7 @@ class SettingsBuilder:
             if target and verdict_count == len(self.report.verdicts_with_line_ranges):
                 self._carried_over.append((self.current_script_setting, target[1], target[2]))
 
-    def report_absent_settings(self) -> None:
+    def report_settings_missing_from_output(self) -> None:
         """Correct the verdict of each line that was carried over to a setting which the finished
         sipherd.toml lacks.
         """
@@ -273,7 +273,7 @@ class SettingsBuilder:
         section, key = setting[1:].replace("]", "").split()[:2]
         self.sections.setdefault(section, {})[key] = SettingValue(value, note)
 
-    def set_from_toml(self, line: str, note: str = "") -> None:
+    def apply_toml_setting_line(self, line: str, note: str = "") -> None:
         """Set a value from a line such as `[dialog] cdr_tables = true`."""
         self.set_setting(line, tomllib.loads(f"value = {line.partition('=')[2]}")["value"], note)
 

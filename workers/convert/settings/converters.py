@@ -164,7 +164,7 @@ def _convert_path_mode(builder: SettingsBuilder, name: str, value: str) -> None:
 
 
 def _convert_usrloc_sql_only_mode(builder: SettingsBuilder, name: str, value: str) -> None:
-    builder.set_from_toml(builder.current_toml_setting_name, name)
+    builder.apply_toml_setting_line(builder.current_toml_setting_name, name)
     if builder.is_kamailio:
         builder.report_setting_needs_review(
             "servers that share the table location need [cluster] instead"
@@ -381,7 +381,9 @@ SETTING_CONVERTER_BY_CONVERSION_KIND: Final[
 ] = {
     "number": _convert_numeric_setting,
     **dict.fromkeys(("together", "policy"), lambda *_: None),
-    "set": lambda builder, name, _: builder.set_from_toml(builder.current_toml_setting_name, name),
+    "set": lambda builder, name, _: builder.apply_toml_setting_line(
+        builder.current_toml_setting_name, name
+    ),
     "port": listeners.check_port,
     "listener": listeners.convert_listeners,
     "websocket": listeners.convert_websocket_listeners,

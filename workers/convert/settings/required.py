@@ -43,7 +43,7 @@ def add_required_settings(
     _make_expires_consistent(builder)
     for name, value in notes.items():
         if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
-            builder.set_from_toml(f"{name} = {value}")
+            builder.apply_toml_setting_line(f"{name} = {value}")
     _add_database_gateway_sets(builder, policy)
     if SCRIPT_PROPERTY_DISPATCHES_BY_PRIORITY in notes and "dispatcher" in builder.gateway_sets:
         builder.gateway_sets["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
@@ -85,13 +85,13 @@ def add_required_settings(
     for line, pattern in _COMPATIBILITY_SETTINGS.items():
         section, key = line[1:].partition(" =")[0].split("] ")
         if re.search(pattern, text) and builder.get_setting(section, key) is None:
-            builder.set_from_toml(line, "same as the original server")
+            builder.apply_toml_setting_line(line, "same as the original server")
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
         other_key = "profiles_no_value" if value else "profiles"
         if name not in builder.get_list_setting("dialog", other_key):
             builder.append_to_list_setting("dialog", key, name)
-    builder.report_absent_settings()
+    builder.report_settings_missing_from_output()
     return _disable_storage_in_kamailio_tables(builder) if builder.is_kamailio else []
 
 

@@ -11,7 +11,7 @@ from proxy.constants import TRANSPORT_NAMES
 from tests.support.convert.conversion import convert_text, lint_errors
 from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, SERVER, Case
 from tests.support.convert.oracle.original import call_label, fill_database
-from workers.convert.compare.message_diff import describe_step, find_differences
+from workers.convert.compare.message_diff import find_differences, format_messages_of_scenario_step
 from workers.convert.compare.scenarios import (
     TEST_USER_PASSWORD,
     CapturedMessage,
@@ -135,4 +135,9 @@ def compare_case(case: Case, directory: Path, expected: list[list[ScenarioStep]]
 
 def format_steps(scenarios: list[list[ScenarioStep]]) -> str:
     """Return all compared lines of the messages that a server sent."""
-    return "\n".join(line for steps in scenarios for step in steps for line in describe_step(step))
+    return "\n".join(
+        line
+        for steps in scenarios
+        for step in steps
+        for line in format_messages_of_scenario_step(step)
+    )

@@ -305,7 +305,7 @@ def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None
         SIGNING_SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True
     )
     world.start_worker()
-    world.auth.set_available_ha1_hashes((True, True, False))
+    world.auth.offer_only_algorithms_with_stored_ha1((True, True, False))
     world.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
     alice = Phone(world, b"alice", b"wonderland")
     sha, md5 = alice.request_challenges()
@@ -581,7 +581,7 @@ def test_missing_hash_is_logged_as_failure_if_no_fallback_is_offered(
     tmp_path, offered, kind, has_md5
 ):
     world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=offered)
-    world.auth.set_available_ha1_hashes((has_md5, True, False))
+    world.auth.offer_only_algorithms_with_stored_ha1((has_md5, True, False))
     ha1s = compute_all_ha1s(b"bob", b"example.com", b"builder")
     world.database.columns[b"bob"] = [ha1 if ha1 == ha1s[kind] else None for ha1 in ha1s]
     bob = Phone(world, b"bob", b"builder")
@@ -689,16 +689,16 @@ def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path, calculate_ha1=False)
     alice = Phone(world, b"alice", b"wonderland")
     for has_sha, names in ((False, [b"MD5"]), (True, [b"SHA-256", b"MD5"])):
-        world.auth.set_available_ha1_hashes((True, has_sha, False))
+        world.auth.offer_only_algorithms_with_stored_ha1((True, has_sha, False))
         assert [challenge.algorithm for challenge in alice.request_challenges()] == names
-    world.auth.set_available_ha1_hashes((False, False, False))
+    world.auth.offer_only_algorithms_with_stored_ha1((False, False, False))
     assert len(alice.request_challenges()) == 2, "with no users yet, all algorithms are offered"
     world.worker.features[
         PolicyServices
     ].find_password = (
-        world.auth.set_available_ha1_hashes
+        world.auth.offer_only_algorithms_with_stored_ha1
     )  # a password callback supports all algorithms
-    world.auth.set_available_ha1_hashes((True, False, False))
+    world.auth.offer_only_algorithms_with_stored_ha1((True, False, False))
     assert len(alice.request_challenges()) == 2
 
 
@@ -711,7 +711,7 @@ def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
 )
 def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, again):
     world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
-    world.auth.set_available_ha1_hashes(hashes)
+    world.auth.offer_only_algorithms_with_stored_ha1(hashes)
     guesser = Phone(world, b"alice", b"guess")
     (response,) = guesser.send(headers=guesser.authorization(guesser.request_challenges()[1]))
     assert [(challenge.algorithm, challenge.stale) for challenge in challenges(response)] == again
@@ -744,7 +744,7 @@ def test_request_handed_to_another_worker_is_not_a_failed_attempt(
 
 
 def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
-    alice.world.auth.set_available_ha1_hashes((True, False, False))  # type: ignore[attr-defined]
+    alice.world.auth.offer_only_algorithms_with_stored_ha1((True, False, False))  # type: ignore[attr-defined]
     assert len(alice.request_challenges()) == 2
 
 

@@ -2,8 +2,11 @@
 
 import pytest
 
-from proxy.features.b2bua.attended_transfer import inactive_sdp
-from proxy.features.b2bua.offer_answer import has_media_address_changed, is_sdp_compatible
+from proxy.features.b2bua.attended_transfer import copy_sdp_with_streams_inactive
+from proxy.features.b2bua.offer_answer import (
+    has_media_address_changed,
+    is_new_sdp_usable_without_reinvite,
+)
 from proxy.sip.sdp import parse_sdp
 from tests.support.b2bua.blind_transfer import (
     CARRIER_SDP,
@@ -234,16 +237,19 @@ def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
     ],
 )
 def test_sdp_matches_what_target_was_offered(sdp, same):
-    assert is_sdp_compatible(sdp.encode(), CARRIER_SDP.encode(), TARGET_SDP.encode()) == same
+    assert (
+        is_new_sdp_usable_without_reinvite(sdp.encode(), CARRIER_SDP.encode(), TARGET_SDP.encode())
+        == same
+    )
 
 
 @pytest.mark.parametrize(("chosen", "same"), [(0, True), (6002, False)])
 def test_rejected_stream_matches_only_if_target_also_rejected_it(chosen, same):
     video = "m=video %d RTP/AVP 34\r\n"
     texts = (build_sdp(4000) + video % 0, CARRIER_SDP + video % 7000, TARGET_SDP + video % chosen)
-    assert is_sdp_compatible(*(text.encode() for text in texts)) == same
+    assert is_new_sdp_usable_without_reinvite(*(text.encode() for text in texts)) == same
     more = (each + video % port for each, port in zip(texts, (8002, 8000, 9000), strict=True))
-    assert not is_sdp_compatible(*(sdp.encode() for sdp in more)), (
+    assert not is_new_sdp_usable_without_reinvite(*(sdp.encode() for sdp in more)), (
         "the port of the next stream has changed"
     )
 
@@ -291,9 +297,12 @@ def test_hold_is_lifted_when_transfer_fails(tmp_path, status):
 def test_hold_sdp_keeps_line_order():
     """The attributes of a media section follow its connection line (RFC 8866 §5)."""
     audio, video = b"m=audio 1 RTP/AVP 0\r\nc=IN IP4 1.1.1.1\r\n", b"m=video 0 RTP/AVP 34"
-    hold_sdp = inactive_sdp(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
+    hold_sdp = copy_sdp_with_streams_inactive(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
     assert hold_sdp == audio + b"a=inactive\r\na=ptime:20\r\n" + video + b"\r\na=inactive"
-    assert inactive_sdp((audio + b"a=sendonly\r\n") * 2) == (audio + b"a=inactive\r\n") * 2
+    assert (
+        copy_sdp_with_streams_inactive((audio + b"a=sendonly\r\n") * 2)
+        == (audio + b"a=inactive\r\n") * 2
+    )
 
 
 def test_only_changed_address_or_port_counts_as_moved():
@@ -345,7 +354,7 @@ def test_unaccepted_offer_gets_same_sdp_answer_in_each_ack(tmp_path):
     harness.world.wait(28)
     harness.send(third, answer), harness.advance()
     acks = [message.body for message in third.received if message.method == "ACK"]
-    assert acks == [inactive_sdp(TARGET_SDP.encode())] * 2
+    assert acks == [copy_sdp_with_streams_inactive(TARGET_SDP.encode())] * 2
 
 
 def test_update_from_target_waiting_for_ack_gets_491(tmp_path):

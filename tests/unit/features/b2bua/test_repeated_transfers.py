@@ -162,7 +162,7 @@ def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     """They are also no longer needed once the call that carried the REFER has ended."""
     harness, Harness.last = BlindTransfer(tmp_path), None
     bridged_calls, key = harness.world.bridged_calls, transferred_call_key(harness)
-    assert bridged_calls.get_or_create_transfer(key).set_stored_fields(
+    assert bridged_calls.get_or_create_transfer(key).set_transfer_state_fields(
         step=step or STEP_CALLING_TARGET, target_call_key=b"new", moh_call_key=b"music"
     )
     assert step or bridged_calls.load_dialog(key).end(
@@ -268,7 +268,9 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     harness = BlindTransfer(tmp_path)
     harness.answer(harness.target, TARGET_SDP)
     bridged_calls, key = harness.world.bridged_calls, transferred_call_key(harness)
-    assert bridged_calls.get_or_create_transfer(key).set_stored_fields(step=STEP_BRIDGING_CALLS)
+    assert bridged_calls.get_or_create_transfer(key).set_transfer_state_fields(
+        step=STEP_BRIDGING_CALLS
+    )
     ended = bridged_calls.load_dialog(
         (key, read_transfer_state(bridged_calls.load_dialog(key).encoded_record).target_call_key)[
             ends
@@ -370,7 +372,7 @@ def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
         STEP_CALLS_BRIDGED,
         STEP_TRANSFER_FAILED,
     ):
-        assert bridged_calls.get_or_create_transfer(call.key).set_stored_fields(step=step)
+        assert bridged_calls.get_or_create_transfer(call.key).set_transfer_state_fields(step=step)
         assert bridged_calls.is_being_transferred(other) == (
             step in (STEP_REINVITING_TRANSFEREE, STEP_REINVITING_TARGET, STEP_BRIDGING_CALLS)
         )

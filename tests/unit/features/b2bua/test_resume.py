@@ -14,8 +14,11 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import FLAG_CALLER_AUTHENTICATED
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua import resume
-from proxy.features.b2bua.attended_transfer import find_consultation_call, request_target_offer
-from proxy.features.b2bua.bridged_media import with_header_values
+from proxy.features.b2bua.attended_transfer import (
+    ask_transfer_target_for_sdp_offer,
+    find_consultation_call,
+)
+from proxy.features.b2bua.bridged_media import copy_message_with_header_values
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler
 from proxy.sip.header_ids import CALL_ID, CONTACT, CSEQ, FROM, TO
@@ -64,7 +67,7 @@ def test_headers_are_replaced_in_any_order():
     head, via = b"SIP/2.0 200 OK", b"Via: SIP/2.0/UDP h;branch=z9hG4bKx\r\n\r\n"
     values = {FROM: b"<sip:from>;tag=1", CSEQ: b"1000 INFO", TO: b"<sip:to>;tag=22", CALL_ID: b"id"}
     for order in (lines, lines[::-1]):
-        message = with_header_values(parse(b"\r\n".join([head, *order, via])), values)
+        message = copy_message_with_header_values(parse(b"\r\n".join([head, *order, via])), values)
         assert {name: message.header(name) for name in values} == values
 
 
@@ -161,22 +164,24 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
         target_call_callee_tag=caller.callee_tag,
         target_is_caller=1,
     )
-    assert request_target_offer(bridged_calls, b"a call", transfer_state, b"", b"")
-    assert request_target_offer(bridged_calls, b"a call", transfer_state, b"", b""), (
+    assert ask_transfer_target_for_sdp_offer(bridged_calls, b"a call", transfer_state, b"", b"")
+    assert ask_transfer_target_for_sdp_offer(bridged_calls, b"a call", transfer_state, b"", b""), (
         "the same transfer may claim it again after a worker crash"
     )
-    assert not request_target_offer(bridged_calls, b"another call", transfer_state, b"", b"")
+    assert not ask_transfer_target_for_sdp_offer(
+        bridged_calls, b"another call", transfer_state, b"", b""
+    )
     assert bridged_calls.load_dialog(before.key).modify_record(
         lambda record: mark_party_as_having_left(record, caller, caller) is None
     )
-    assert not request_target_offer(bridged_calls, b"a call", transfer_state, b"", b"")
+    assert not ask_transfer_target_for_sdp_offer(bridged_calls, b"a call", transfer_state, b"", b"")
 
 
 def test_transferee_is_not_moved_into_ended_call():
     call = Call()
     (before,) = call.records()
     call.kit.world.bridged_calls.end_call(before.key, EndReason.MI_TERMINATION)
-    assert not request_target_offer(
+    assert not ask_transfer_target_for_sdp_offer(
         call.kit.world.bridged_calls,
         b"a call",
         TransferState(STEP_AWAITING_TARGET_OFFER, target_call_key=before.key),
@@ -386,7 +391,7 @@ def test_first_2xx_to_ping_updates_remote_target():
     for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
         data = call.answer.message.data.replace(b" 200 ", status, 1)
         ping.on_response(
-            with_header_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name})
+            copy_message_with_header_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name})
         )
         targets.append(call.records()[0].callees[0].contact)
     assert targets == [leg.contact] + [b"sip:b@198.51.100.7"] * 2

@@ -403,7 +403,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_r
 
     settings = DialogSettings.model_validate({"enabled": True, "capacity": 16})
     flow, cluster = Flow(tmp_path), SharedClusterState.create(None, 1, ("east",))
-    cluster.set_sharing_tag_state(b"east", 5, active=True)
+    cluster.set_sharing_tag_state(b"east", 5, is_active=True)
     flow._world = World(tmp_path, policy, dialogs=settings, cluster=cluster)
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice"])
@@ -415,7 +415,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_r
     else:
         flow.run(["wait 30", "sweep"])
     if was_away:
-        cluster.set_sharing_tag_state(b"east", 7, active=True)
+        cluster.set_sharing_tag_state(b"east", 7, is_active=True)
     flow.run([f"reply {'alice' if is_requested else 'bob'} 481 OPTIONS"])
     assert (records(flow.world.dialog_table)[0].state == DialogState.CONFIRMED) == was_away
 

@@ -461,6 +461,6 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     lines = b"Content-Type: application/sdp\r\n"
     offer = build_response(second.message, 200, b"OK", b"", lines, b"v=0\r\n")
     assert kit.world.deliver(offer, second.to) == []
-    assert transfer.answer_pending_offer(b"v=0", lambda: None)
+    assert transfer.send_ack_with_sdp_answer(b"v=0", lambda: None)
     (ack,) = requests(kit.world.collect_sent_messages(), "ACK")
     assert ack.message.cseq == second.message.cseq == first.message.cseq + 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.constants import TLS, UDP, WS, WSS
-from proxy.features.media.profiles import caller_codec_options, media_profile_options
+from proxy.features.media.profiles import caller_codec_options, rtpengine_options_for_media_profile
 
 PLAIN, BROWSER = b"m=audio 4000 RTP/AVP 0", b"m=audio 4000 UDP/TLS/RTP/SAVPF 111"
 
@@ -25,7 +25,7 @@ PLAIN, BROWSER = b"m=audio 4000 RTP/AVP 0", b"m=audio 4000 UDP/TLS/RTP/SAVPF 111
     ],
 )
 def test_each_receiver_gets_a_transport_profile_it_supports(profile, transport, text, protocol):
-    options = media_profile_options(profile, transport, text)
+    options = rtpengine_options_for_media_profile(profile, transport, text)
     assert options.get("transport-protocol") == protocol
     assert options["ICE"] == ("force" if protocol == "UDP/TLS/RTP/SAVPF" else "remove")
 

@@ -10,7 +10,7 @@ from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.layout import FLAG_CDR_WRITE_STARTED
 from proxy.dialog.topology_hiding import DIRECTION_TO_CALLER, TopologyHidingState
-from proxy.features.media.anchoring import copy_record_with_quality_stats
+from proxy.features.media.anchoring import copy_dialog_with_call_quality
 from proxy.features.media.quality import (
     add_packet_counts_of_previous_relays,
     decode_quality_stats,
@@ -96,7 +96,7 @@ def test_report_does_not_change_cdr_already_written(call):
     assert call.world.worker.dialog_tracker.get_dialog(key).modify_record(seal)
     assert call.report(call.alice, SPACED) == 200
     assert not call.world.worker.dialog_tracker.get_dialog(key).edit_encoded_record(
-        partial(copy_record_with_quality_stats, {"caller": {}})
+        partial(copy_dialog_with_call_quality, {"caller": {}})
     )
     assert call.media is None
 

@@ -7,7 +7,7 @@ import pytest
 from proxy.features.media.anchor_options import anchor_request_media
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import bencode_dumps
-from proxy.features.media.hooks import install_media
+from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.quality import parse_media_relay_quality_stats
 from proxy.features.media.relays import (
     MAX_SESSION_DELETES_IN_FLIGHT,
@@ -161,7 +161,7 @@ def test_call_fails_immediately_if_all_relays_are_disabled(call):
 
 
 def test_call_ends_normally_after_media_relays_are_unconfigured(call):
-    install_media(call.proxy.world.worker, None)
+    install_media_anchoring(call.proxy.world.worker, None)
     hang_up(call)
     call.sweep()
     assert call.relay.pop_commands() == []

@@ -156,19 +156,19 @@ def test_push_includes_caller_id_unless_withheld(phones, caller, caller_id):
 
 def test_push_has_caller_id_as_rewritten_by_policy(tmp_path):
     forwarding = forwarding_state_of(World(tmp_path), request())
-    forwarding.rewrite_dialog_header(FROM, b'"Sales" <sip:100@example.com>;tag=a')
+    forwarding.rewrite_from_to_or_call_id(FROM, b'"Sales" <sip:100@example.com>;tag=a')
     assert caller_id_for_push_notification(forwarding) == {
         "caller": "sip:100@example.com",
         "name": "Sales",
     }
-    forwarding.rewrite_dialog_header(
+    forwarding.rewrite_from_to_or_call_id(
         FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300)
     )
     assert caller_id_for_push_notification(forwarding) == {
         "caller": "sip:" + "1" * 252,
         "name": "ä" * 256,
     }
-    forwarding.rewrite_dialog_header(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
+    forwarding.rewrite_from_to_or_call_id(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
     assert caller_id_for_push_notification(forwarding)["name"] == "J\ufffdrg"
     forwarding.pending_header_changes.add(b"Privacy", b"id")
     assert caller_id_for_push_notification(forwarding) == {"caller": "", "name": ""}

@@ -35,7 +35,7 @@ class Ring:
     durable: int = 0
     head_position: int = 0
 
-    def processed_position(self, reader: int) -> int:
+    def position_processed_by_reader(self, reader: int) -> int:
         assert reader == READER
         return self.durable
 
@@ -108,14 +108,14 @@ def test_responses_are_released_in_order_as_writes_persist():
     requests = [hold(queue, position)[1] for position in (1, 2, 3)]
     assert all(request.is_response_deferred for request in requests)
     ring.durable = 2
-    queue.send_responses_once_stored()
+    queue.send_responses_for_stored_bindings()
     assert [request.responses for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(200, b"Contact: x\r\n")],
         [],
     ]
     ring.durable = 3
-    queue.send_responses_once_stored()
+    queue.send_responses_for_stored_bindings()
     assert requests[2].responses == [(200, b"Contact: x\r\n")]
     assert counters == {RESPONSES_DELAYED_FOR_DATABASE: 3}
 
@@ -163,15 +163,15 @@ def test_only_request_with_rejected_row_gets_500():
         version = queue.version_clock.next_version(position << 16)  # a minute later each
         requests.append(hold(queue, position)[1])
         if position == 2:
-            RejectedWriteLog(queue.rejected_writes.shared_rejection_list).add(
+            RejectedWriteLog(queue.rejected_writes.shared_rejection_list).publish_rejected_writes(
                 [1, hash_aor_and_version(AOR, version)], 3
             )
     # The replacement storage process rejects another user's change with the same version.
-    RejectedWriteLog(queue.rejected_writes.shared_rejection_list).add(
+    RejectedWriteLog(queue.rejected_writes.shared_rejection_list).publish_rejected_writes(
         [hash_aor_and_version(b"bob@example.com", version)], 3
     )
     ring.durable = 3
-    queue.send_responses_once_stored()
+    queue.send_responses_for_stored_bindings()
     assert [request.responses for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(500, b"")],
@@ -189,8 +189,10 @@ def test_rejection_published_during_release_gets_500():
         queue.version_clock.next_version(1),
     )
     request = hold(queue, 1)[1]
-    ring.processed_position = lambda _: log.add({hash_aor_and_version(AOR, version)}, 1) or 1
-    queue.send_responses_once_stored()
+    ring.position_processed_by_reader = lambda _: (
+        log.publish_rejected_writes({hash_aor_and_version(AOR, version)}, 1) or 1
+    )
+    queue.send_responses_for_stored_bindings()
     assert request.responses == [(500, b"")]
 
 
@@ -199,7 +201,7 @@ def test_row_rejected_before_response_is_queued_gets_500():
     queue, _ = delayed_responses(Ring(durable=9, head_position=9))
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
     binding.replication_version = queue.version_clock.next_version(1)
-    RejectedWriteLog(queue.rejected_writes.shared_rejection_list).add(
+    RejectedWriteLog(queue.rejected_writes.shared_rejection_list).publish_rejected_writes(
         {hash_aor_and_version(AOR, binding.replication_version)}, 9
     )
     others = [Binding(b"sip:alice@192.0.2.%d" % number, b"call") for number in (5, 6)]
@@ -218,13 +220,15 @@ def test_rejection_log_overflow_yields_503_for_all_affected():
     queue, _ = delayed_responses(ring)
     log = RejectedWriteLog(queue.rejected_writes.shared_rejection_list)
     early, late = (hold(queue, position)[1] for position in (5, 6))
-    log.add(range(MAX_REJECTED_WRITES + 1), 5)
+    log.publish_rejected_writes(range(MAX_REJECTED_WRITES + 1), 5)
     again = RejectedWriteLog(
         queue.rejected_writes.shared_rejection_list
     )  # opened by a replacement process
-    queue.send_responses_once_stored()
-    again.add(range(10_000, 10_000 + MAX_REJECTED_WRITES), 6)  # this many are tracked individually
+    queue.send_responses_for_stored_bindings()
+    again.publish_rejected_writes(
+        range(10_000, 10_000 + MAX_REJECTED_WRITES), 6
+    )  # this many are tracked individually
     ring.durable = 6
-    queue.send_responses_once_stored()
+    queue.send_responses_for_stored_bindings()
     assert [early.responses, late.responses] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]
     assert len(queue.rejected_writes.rejected_change_hashes) == MAX_REJECTED_WRITES

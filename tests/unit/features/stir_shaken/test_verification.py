@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from loadtests.machine.shaken_pki import (
     ORIGID,
+    build_shaken_passport_claims,
     issue_ca_certificate,
     issue_signer_certificate,
-    shaken_claims,
 )
 from proxy.features.stir_shaken import certificates
 from proxy.features.stir_shaken.passport import parse_identity_headers
@@ -40,7 +40,7 @@ from workers.testing.policy_kit import PolicyKit
 VERIFY = "results.append(await request.verify_caller())"
 PASSED, FAILED = ";verstat=TN-Validation-Passed", ";verstat=TN-Validation-Failed"
 NOW = 1_700_000_000
-CLAIMS = shaken_claims(CALLER, CALLEE, NOW)
+CLAIMS = build_shaken_passport_claims(CALLER, CALLEE, NOW)
 VALID = THEIR_SIGNER.sign_identity_header(THEIR_URL, CLAIMS)
 TOKEN = VALID.partition(";")[0]
 

@@ -11,7 +11,7 @@ from proxy.features.stored_requests.request_store import (
     ROWS_PER_SCAN_BATCH,
     RequestStore,
     StoredRequest,
-    stored_request_key,
+    make_stored_request_key,
 )
 from proxy.registrar.binding import decode_bindings
 from proxy.registrar.expire import expiry_cutoffs_without_cluster
@@ -162,7 +162,7 @@ def test_each_request_and_phone_has_its_own_key():
     data = request().data
     others = [data.replace(*edit) for edit in ((b"bKa", b"bKb"), (b"c1", b"c2"), (b"=a", b"=b"))]
     keys = [
-        stored_request_key(parse(variant), phone)
+        make_stored_request_key(parse(variant), phone)
         for variant in (data, *others)
         for phone in (b"", b"token")
     ]

@@ -171,7 +171,7 @@ def test_request_ids_differ_between_workers_and_nodes(tmp_path):
         world = World(directory, node=node)
         world.counters = world.process_table.counters(process)
         world.start_worker()
-        causes.add(PolicyBackgroundTask(world.worker).retransmission_safe_id())
+        causes.add(PolicyBackgroundTask(world.worker).policy_run_id())
     assert len(causes) == 3
 
 

@@ -158,9 +158,11 @@ def test_frames_are_delivered_and_counted(nodes: Nodes) -> None:
     assert one.traffic_counters["sent"] == two.traffic_counters["received"] == 3
     assert one.traffic_counters["sent_bytes"] == two.traffic_counters["received_bytes"]
     assert two.traffic_counters["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
-    assert not one.has_failed_send, "the failure from before the connection is cleared"
+    assert not one.is_sending_to_any_peer_failing, (
+        "the failure from before the connection is cleared"
+    )
     assert [one.send(node, DATA_SOCKET_ID, frame(1)) for node in (3, 2)] == [False, True]
-    assert one.has_failed_send, "tracked separately for each peer"
+    assert one.is_sending_to_any_peer_failing, "tracked separately for each peer"
     assert not two.traffic_counters["impostors"]
 
 
@@ -332,7 +334,7 @@ def test_abandoned_connection_is_reestablished(secured: Nodes) -> None:
     one.send(2, DATA_SOCKET_ID, frame(1))
     one.reopen_failed_connections(0)
     one.reopen_failed_connections(REOPEN_FAILED_CONNECTION_AFTER_MS)
-    assert not one.has_failed_send, "the new connection gets time to be established"
+    assert not one.is_sending_to_any_peer_failing, "the new connection gets time to be established"
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
 
@@ -431,7 +433,7 @@ def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
     ):
         one.send(2, HEARTBEAT_SOCKET_ID, frame(1))
         one.reopen_failed_connections(now)
-        failing.append(one.has_failed_send)
+        failing.append(one.is_sending_to_any_peer_failing)
     assert failing == [True, True, False], "the connection is reopened after the delay"
     assert (one.traffic_counters["dropped_beats"], one.traffic_counters["sent"]) == (4, 0)
 

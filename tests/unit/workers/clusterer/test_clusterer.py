@@ -796,7 +796,7 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, context):
             event = HistoryEvent.decode(body)
             recorded[-1].append((event.kind, event.user))
             assert event[1] == WALL
-            context.tables.history_event_inbox.consume_peeked()
+            context.tables.history_event_inbox.remove_peeked_message()
     lost, node_back = EventKind.NODE_LOST, EventKind.NODE_BACK
     assert recorded == [
         *([], [], [], []),
@@ -938,7 +938,9 @@ def test_all_policy_tables_are_compared(context, tmp_path):
         ({SCRIPT_TABLES_TABLE_ID}, (LOCATION_TABLE_ID,)),
         (set(), (LOCATION_TABLE_ID, SCRIPT_TABLES_TABLE_ID)),
     ):
-        store.exclude_tables(excluded)  # while a node of an earlier version is reachable
+        store.set_tables_excluded_from_replication(
+            excluded
+        )  # while a node of an earlier version is reachable
         assert store.tables == included
     encoder = ChangeEncoder(AntiEntropyDigests(), store.record_codec_by_table_id, set())
     encoder.begin_change_batch(0)
@@ -1026,7 +1028,9 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     calls: list[str] = []
     sending = SimpleNamespace(is_sending_changes=True, acked_backlog_position=4)
     cluster = SimpleNamespace(
-        announce_shutdown=lambda accepts_no_calls: calls.append(f"leave, idle={accepts_no_calls}"),
+        announce_shutdown=lambda has_stopped_routing_calls: calls.append(
+            f"leave, idle={has_stopped_routing_calls}"
+        ),
         replication=SimpleNamespace(
             backlog_of_local_changes=SimpleNamespace(next_change_position=5)
         ),

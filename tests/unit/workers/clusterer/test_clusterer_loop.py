@@ -113,7 +113,11 @@ class World:
         self.log_lines: list[str] = []
         self.last_state = ""
         self.inbox: list[bytes] = []
-        self.poller, self.traffic_counters, self.has_failed_send = self, Counter[str](), False
+        self.poller, self.traffic_counters, self.is_sending_to_any_peer_failing = (
+            self,
+            Counter[str](),
+            False,
+        )
         self._epoll = select.epoll()
         self.unregister = self._epoll.unregister
         self.call_counts = Counter[str]()

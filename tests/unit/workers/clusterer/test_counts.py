@@ -390,8 +390,8 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
     one.hang_up(ended, b"all\0")
     for active in (one, two, one):
         for site in (one, two):
-            site.page.set_sharing_tag_state(b"vip", 1, active=site is active)
-            site.page.set_sharing_tag_state(b"other", 1, active=site is active)
+            site.page.set_sharing_tag_state(b"vip", 1, is_active=site is active)
+            site.page.set_sharing_tag_state(b"other", 1, is_active=site is active)
         sites.run(1_000)
         assert sites.sizes() == [5, 5, 5]
         assert sites.trio.clusters[active.number].profile_and_rate_limit_counts.local_counts == {
@@ -402,7 +402,7 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
     sites.run(200)
     one.hang_up(last, b"all\0")  # just as the tags move
     for tag in (b"vip", b"other"):
-        one.page.set_sharing_tag_state(tag, 2, active=False)
+        one.page.set_sharing_tag_state(tag, 2, is_active=False)
     sites.run(200)
     assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {}
 
@@ -416,8 +416,8 @@ def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
         for site in (one, two):
             site.call(number, b"vip" if number < 4 else b"other")
             site.call(100 + number, b"vip", key=gateway_quota_key(b"north"))
-    one.page.set_sharing_tag_state(b"vip", 1, active=True)
-    two.page.set_sharing_tag_state(b"other", 1, active=True)
+    one.page.set_sharing_tag_state(b"vip", 1, is_active=True)
+    two.page.set_sharing_tag_state(b"other", 1, is_active=True)
     sites.run(2_000)
     assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
         (COUNT_KIND_DIALOG_PROFILE, KEY): 4
@@ -426,15 +426,15 @@ def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
         (COUNT_KIND_DIALOG_PROFILE, KEY): 2
     }
     assert sites.sizes() == [6, 6, 6]
-    two.page.set_sharing_tag_state(b"other", 2, active=False)
-    one.page.set_sharing_tag_state(b"other", 2, active=True)
+    two.page.set_sharing_tag_state(b"other", 2, is_active=False)
+    one.page.set_sharing_tag_state(b"other", 2, is_active=True)
     sites.run(2_000)
     assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
         (COUNT_KIND_DIALOG_PROFILE, KEY): 6
     }
     assert sites.sizes() == [6, 6, 6]
     for active, calls in ((False, 4), (True, 6)):  # and all that once more
-        one.page.set_sharing_tag_state(b"other", 3, active=active)
+        one.page.set_sharing_tag_state(b"other", 3, is_active=active)
         sites.run(1_000)
         assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
             (COUNT_KIND_DIALOG_PROFILE, KEY): calls
@@ -449,7 +449,7 @@ def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
     for number, tag in zip(colliding, (b"vip", b"other", b"vip"), strict=False):
         one.call(number, tag)
     assert one.profiles.add_dialog_within_limit(KEY, b"a call that went", 5, 0, 1)
-    one.page.set_sharing_tag_state(b"vip", 1, active=True)
+    one.page.set_sharing_tag_state(b"vip", 1, is_active=True)
     sites.run(2_000)
     assert sites.trio.clusters[1].profile_and_rate_limit_counts.local_counts == {
         (COUNT_KIND_DIALOG_PROFILE, KEY): 2

@@ -16,11 +16,11 @@ from workers.runtime.anycast_messages import (
     ANYCAST_DATAGRAM_MESSAGE_TYPE,
 )
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.user_cache import CredentialInvalidation, subscriber_cache_keys
+from workers.runtime.user_cache import CacheInvalidationRequest, subscriber_cache_keys
 from workers.settings.sections import Config
 from workers.system.clocks import monotonic_ms
 
-DROP = CredentialInvalidation("alice", "example.com", True, WALL)
+DROP = CacheInvalidationRequest("alice", "example.com", True, WALL)
 BODY = orjson.dumps(tuple(DROP))
 
 
@@ -41,7 +41,7 @@ class Node(Clusterer):
 
 @pytest.fixture
 def applied(monkeypatch):
-    drops: list[CredentialInvalidation] = []
+    drops: list[CacheInvalidationRequest] = []
     monkeypatch.setattr(
         credential_sync, "apply_credential_invalidation", lambda _, drop: drops.append(drop)
     )

@@ -391,7 +391,7 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
         ({LOCATION_TABLE_ID}, {DIALOGS_TABLE_ID: 40}),
         (set(), {LOCATION_TABLE_ID: 40, DIALOGS_TABLE_ID: 40}),
     ):
-        store.exclude_tables(excluded)
+        store.set_tables_excluded_from_replication(excluded)
         records = [record for batch in iter_batches(store.scan_records, 1_000) for record in batch]
         assert Counter(table for table, _, _ in records) == expected
         for table, key, _ in [(LOCATION_TABLE_ID, b"gone", b""), *records]:

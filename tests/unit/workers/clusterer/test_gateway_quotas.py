@@ -444,7 +444,7 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(context):
     first.context.config = with_setting(first.context.config, "dialog", "sharing_tag", "vip")
     first.tick()
     assert not first.timekeeper._this_node_sends_pings
-    page.set_sharing_tag_state(b"vip", 1, active=True)
+    page.set_sharing_tag_state(b"vip", 1, is_active=True)
     first.tick()
     assert first.timekeeper._this_node_sends_pings
 
@@ -471,7 +471,7 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
 
 def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
     accepted = [False, True, False]
-    monkeypatch.setattr(module, "send_to_worker_of_call", lambda *_: accepted.pop(0))
+    monkeypatch.setattr(module, "send_to_worker_owning_call", lambda *_: accepted.pop(0))
     berlin.seconds = 60
     for _ in range(3):
         berlin.tick()
@@ -482,7 +482,7 @@ def test_each_gateway_with_a_row_is_pinged_and_published(context, monkeypatch):
     """Each ping has a unique Call-ID, across nodes and restarts."""
     pings: list[bytes] = []
     monkeypatch.setattr(
-        module, "send_to_worker_of_call", lambda *message: pings.append(message[-1]) or True
+        module, "send_to_worker_owning_call", lambda *message: pings.append(message[-1]) or True
     )
     members = {"a": {"rowless": MEMBERS["south"], "north": MEMBERS["north"]}}
     members["b"] = {"south": MEMBERS["south"]}

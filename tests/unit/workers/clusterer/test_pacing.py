@@ -68,7 +68,7 @@ def test_clusterer_polls_often_for_sources_without_wakeup(source):
         replicated_record_count=5 + (source == "records"),
         replicated_count_at_last_status_report=5,
         process_context=SimpleNamespace(config=config),
-        bus=SimpleNamespace(has_failed_send=source == "bus"),
+        bus=SimpleNamespace(is_sending_to_any_peer_failing=source == "bus"),
         relay_for_history_events=SimpleNamespace(has_backlog=source == "history"),
         clusters_by_id={1: idle, 2: SimpleNamespace(is_idle=source != "cluster", outbox=wire)},
     )

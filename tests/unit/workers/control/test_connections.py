@@ -240,7 +240,9 @@ def test_connection_with_failed_authentication_is_evicted_first(echo_server):
         clients = [echo_server.client() for _ in range(MAX_CONNECTIONS)]
         for client in clients:
             assert await send_line(client, b"hello\n") == b"hello\n"
-        echo_server.connections.mark_for_eviction([*echo_server.connections._tasks_by_stream][-1])
+        echo_server.connections.mark_connection_to_evict_first(
+            [*echo_server.connections._tasks_by_stream][-1]
+        )
         for client in (echo_server.client(), clients[0]):
             assert await send_line(client, b"hello\n") == b"hello\n"
         assert await send_line(clients[-1], b"hello\n") == b""

@@ -222,10 +222,10 @@ def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(control):
 
 def test_dlg_end_dlg_retries_after_concurrent_change(control, monkeypatch):
     control.add(b"dora", 4, DialogState.EARLY, 9)
-    call, want_end = control.record(b"dora"), dialog_base.mark_for_termination
+    call, want_end = control.record(b"dora"), dialog_base.mark_dialog_for_termination
 
     def overtaken(record: DialogRecord, now: int) -> bool:
-        monkeypatch.setattr(dialog_base, "mark_for_termination", want_end)
+        monkeypatch.setattr(dialog_base, "mark_dialog_for_termination", want_end)
         assert control.table.commit(
             call.key,
             control.table.read_with_cas_token(call.key)[1],
@@ -235,7 +235,7 @@ def test_dlg_end_dlg_retries_after_concurrent_change(control, monkeypatch):
         )
         return want_end(record, now)
 
-    monkeypatch.setattr(dialog_base, "mark_for_termination", overtaken)
+    monkeypatch.setattr(dialog_base, "mark_dialog_for_termination", overtaken)
     assert control.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
     assert control.record(b"dora").flags & layout.FLAG_END_REQUESTED
 

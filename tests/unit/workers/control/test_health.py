@@ -657,7 +657,7 @@ def test_impairment_reaches_health_endpoints_and_metrics(
     context.tables.cluster_status = SharedByteString.create(None)
     cluster = {"at": wall_ms() + 10**9, "clusters": [], "hand_over_to": successor}
     context.tables.cluster_status.write(orjson.dumps(cluster))
-    result = health.current_health(collect_health_check_inputs(context.tables))
+    result = health.evaluate_current_health(collect_health_check_inputs(context.tables))
     assert (result.status, result.reason.rpartition(": ")[2]) == (status, "broken")
     endpoint = MetricsEndpoint(context, ADDRESS, ForkedProcessRunner(context))
     statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/live")]

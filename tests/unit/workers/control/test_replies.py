@@ -69,7 +69,7 @@ from tests.support.workers.child_fixtures import is_readable
 from workers.cli.quick_commands import parse_params
 from workers.control.commands import CommandRegistry, script_tables
 from workers.control.commands.command import CommandError
-from workers.control.health import collect_health_check_inputs, current_health
+from workers.control.health import collect_health_check_inputs, evaluate_current_health
 from workers.control.metrics import NodePrometheusCollector
 from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime import internal_messages
@@ -350,7 +350,7 @@ def make_users(context: ChildProcessContext) -> None:
     for user in (b"ben", b"carl"):
         user_cache.store_result(b"uexample.com\0" + user, RESULT_FOUND, b"", NOW)
     for serial in range(16, 200, 16) if tables.nonces else ():  # twelve nonces for ten slots
-        tables.nonces.record_use(serial, NOW * 1_000 + serial, 1, 1, NOW + 1)
+        tables.nonces.check_and_record_nonce_count(serial, NOW * 1_000 + serial, 1, 1, NOW + 1)
     addresses = [
         [b"1", b"192.0.2.9", b"32", b"5060", b"udp", None, b"trunk"],
         [b"2", b"198.51.100.77", b"24", b"0", b"any", b"sip:*", None],
@@ -615,7 +615,9 @@ def page(context: ChildProcessContext, commands: CommandRegistry, query: str) ->
     """Return the status page as text, with links in [brackets] and their target if it differs."""
     params = dict(parse_qsl(query, keep_blank_values=True))
     text = (
-        StatusPage(context, commands, current_health(collect_health_check_inputs(context.tables)))
+        StatusPage(
+            context, commands, evaluate_current_health(collect_health_check_inputs(context.tables))
+        )
         .render(params)
         .decode()
     )
@@ -714,7 +716,9 @@ def test_command_results_match_transcript(
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: others.beat())
         if "are busy" in title:
             monkeypatch.setattr(IpcMailbox, "put", lambda *_: False)
-            monkeypatch.setattr(internal_messages, "push_and_wake", lambda *_: False)
+            monkeypatch.setattr(
+                internal_messages, "enqueue_message_and_wake_reader", lambda *_: False
+            )
             context.clusterer_mailbox.put = lambda _: False
         monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
         if title in {"gateways", "calls in profiles"}:  # counts reported by a departed node

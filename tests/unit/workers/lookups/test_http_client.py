@@ -282,8 +282,8 @@ def test_next_address_is_tried_if_one_is_refused_or_silent(monkeypatch):
     ):
         refusing.bind(("127.0.0.1", 0))
         addresses = [(socket.AF_INET, sock.getsockname()) for sock in (refusing, silent, working)]
-        sock, address = asyncio.run(connector.connect_to_first(addresses))
+        sock, address = asyncio.run(connector.connect_to_first_reachable_address(addresses))
         with sock:
             assert sock.getpeername() == address[1] == working.getsockname()
         with pytest.raises(ConnectionRefusedError):
-            asyncio.run(connector.connect_to_first(addresses[:1]))
+            asyncio.run(connector.connect_to_first_reachable_address(addresses[:1]))

@@ -305,13 +305,13 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(context):
     harness.subscriptions.sharing_tag = b"vip"
     harness.watch()
     assert InternalMessage.SEND_DIALOG_NOTIFY not in harness.run_notifier()
-    page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=True)
+    page.set_sharing_tag_state(b"vip", 1 << 16 | 7, is_active=True)
     messages = harness.run_notifier()
     assert len(messages[InternalMessage.SEND_DIALOG_NOTIFY]) == 1
     # the call may have ended unnoticed
     assert messages[InternalMessage.PING_DIALOG] == [harness.call.key]
     harness.run_notifier(70)
-    page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
+    page.set_sharing_tag_state(b"vip", 2 << 16 | 7, is_active=True)
     assert len(harness.run_notifier(61)[InternalMessage.SEND_DIALOG_NOTIFY]) == 1, (
         "states that were notified long ago are resent too"
     )
@@ -328,12 +328,12 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(context):
 @pytest.mark.parametrize("takes_over", [False, True])
 def test_calls_taken_over_without_watchers_are_probed_later(takes_over, context):
     context.tables.cluster_state = page = SharedClusterState.create(None, 7, ("vip",))
-    page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=False)
+    page.set_sharing_tag_state(b"vip", 1 << 16 | 7, is_active=False)
     context.predecessor_last_heartbeat_at = 1.0
     harness = Harness(context)
     harness.ring()
     if takes_over:
-        page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
+        page.set_sharing_tag_state(b"vip", 2 << 16 | 7, is_active=True)
     harness.run_notifier(), harness.watch()
     assert (
         harness.run_notifier().get(InternalMessage.PING_DIALOG, [])

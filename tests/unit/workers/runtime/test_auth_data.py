@@ -387,7 +387,9 @@ def test_hashes_are_not_queried_when_policy_supplies_passwords(context, tables):
 
 def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     offered: list[tuple[bool, ...]] = []
-    auth = SimpleNamespace(uses_policy_passwords=False, set_available_ha1_hashes=offered.append)
+    auth = SimpleNamespace(
+        uses_policy_passwords=False, offer_only_algorithms_with_stored_ha1=offered.append
+    )
     rows = [[b"1", b"0"], [b"False", b"True"]]  # booleans as SQLite and PostgreSQL return them
 
     def finish_query(_kind: int, _fields: object, pending: AsyncOperation) -> None:
@@ -432,7 +434,7 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     config = configured(tmp_path)
     tables = open_shared_tables(config, log)
     now_ms = time.time_ns() // 1_000_000 + 1
-    tables.nonces.record_use(7, now_ms, 1, 1, now_ms // 1000)
+    tables.nonces.check_and_record_nonce_count(7, now_ms, 1, 1, now_ms // 1000)
     cache_of(tables).store_result(b"sr\0u", RESULT_FOUND, b"body", now_ms // 1000)
     tables.domain_and_address_rows.publish_rows(
         DOMAIN_CACHED_TABLE_ID, [[b"example.org", None, b"0"]]

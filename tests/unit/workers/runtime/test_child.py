@@ -269,7 +269,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
     context.reload_prepare_callback = prepare
     (
         reload_state.store_revision(ConfigRevision(context.config, b"new")),
-        reload_state.ask_processes_to_prepare(),
+        reload_state.ask_processes_to_prepare_reload(),
     )
     for step in (
         int,
@@ -303,7 +303,7 @@ def test_committed_revision_is_applied_even_after_next_offer(context: ChildProce
     for script, is_committed in ((b"second", True), (b"third", False), (b"fourth", False)):
         (
             reload_state.store_revision(ConfigRevision(context.config, script)),
-            reload_state.ask_processes_to_prepare(),
+            reload_state.ask_processes_to_prepare_reload(),
         )
         context.heartbeat()
         reload_state.commit_or_abort_reload(is_committed)
@@ -321,7 +321,7 @@ def test_rejected_revision_leaves_no_state(context: ChildProcessContext):
     reload_state = context.config_reload_state
     (
         reload_state.store_revision(ConfigRevision(context.config, b"refused")),
-        reload_state.ask_processes_to_prepare(),
+        reload_state.ask_processes_to_prepare_reload(),
     )
     context.heartbeat()
     reload_state.commit_or_abort_reload(should_commit=False)
@@ -329,7 +329,7 @@ def test_rejected_revision_leaves_no_state(context: ChildProcessContext):
     assert reload_state.get_active_revision(5) == 1
     (
         reload_state.store_revision(ConfigRevision(context.config, b"good")),
-        reload_state.ask_processes_to_prepare(),
+        reload_state.ask_processes_to_prepare_reload(),
         reload_state.commit_or_abort_reload(should_commit=True),
     )
     context.heartbeat_and_yield_cpu()

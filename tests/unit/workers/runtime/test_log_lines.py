@@ -115,7 +115,7 @@ def test_failed_callback_is_logged_and_lost_line_is_counted(log, lines):
 
 def test_per_process_log_levels_survive_upgrade():
     page = SharedLogLevels("error")
-    page.set_level(4, row=0)
+    page.set_level(4, process_table_row=0)
     successor = SharedLogLevels(fd=page.fd)
     assert [successor.get_level(row) for row in range(MAX_PROCESS_TABLE_ROWS)] == [4] + [-1] * (
         MAX_PROCESS_TABLE_ROWS - 1

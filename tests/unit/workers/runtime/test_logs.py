@@ -131,7 +131,7 @@ def test_shared_page_sets_level_of_all_processes():
     page = SharedLogLevels("error")
     first = Log(LoggerSettings("a", 1, False), page, lambda line: True)
     second = Log(LoggerSettings("b", 2, False), page, lambda line: True)
-    page.set_level(4, row=2)
+    page.set_level(4, process_table_row=2)
     assert (first.is_level_enabled("debug"), second.is_level_enabled("debug")) == (False, True)
     page.set_level(3)
     assert (first.is_level_enabled("info"), second.is_level_enabled("debug")) == (True, False)

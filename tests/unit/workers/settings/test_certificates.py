@@ -276,7 +276,7 @@ def test_worker_started_after_streams_process_receives_messages(context):
         str(context.config.node.runtime_dir / inbox_file_name(5)), 65_536
     )
     context.tables.worker_by_call_id_shard.distribute_shards([5])
-    WorkerDispatcher(context).report_unsent_request(b"BYE")
+    WorkerDispatcher(context).notify_worker_of_send_failure(b"BYE")
     assert [data for *_, data in inbox.pop_batch(9)] == [UNSENT + b"BYE"]
 
 

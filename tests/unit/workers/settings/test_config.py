@@ -12,7 +12,7 @@ import pytest
 from proxy.errors import ConfigError, SipherdError
 from tests.support.workers.config_files import config_errors, load_config_text
 from workers.cli import start
-from workers.cli.process_roles import build_child_specs
+from workers.cli.process_roles import build_child_process_specs
 from workers.settings import optional_packages
 from workers.settings.file import load_config
 from workers.settings.node import ListenSettings
@@ -203,11 +203,11 @@ def test_number_of_reported_errors_is_not_limited(tmp_path):
 
 
 def test_all_missing_packages_are_named():
-    hint = optional_packages.missing_packages_hint(
+    hint = optional_packages.install_hint_for_missing_packages(
         "redis", json="Json", nobody_has_this="One", nor_this="Two"
     )
     assert hint.startswith("needs the packages One and Two: ")
-    assert optional_packages.missing_packages_hint("redis", json="Json") == ""
+    assert optional_packages.install_hint_for_missing_packages("redis", json="Json") == ""
 
 
 @pytest.mark.parametrize(
@@ -482,7 +482,7 @@ def test_derived_settings(tmp_path, text, attribute, value):
 def test_http_features_enable_lookups_process(tmp_path, monkeypatch, text):
     file = tmp_path / "s.toml"
     file.write_text(f"\n{text}")
-    assert "lookups" in [spec.role for spec in build_child_specs(load_config(file))]
+    assert "lookups" in [spec.role for spec in build_child_process_specs(load_config(file))]
     monkeypatch.setattr(optional_packages, "find_spec", lambda name: None)
     with pytest.raises(ConfigError) as caught:
         load_config(file)

@@ -23,7 +23,7 @@ from proxy.streams.admission import ConnectionAdmission
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.world import World, address
 from tests.support.workers.changed_settings import with_setting
-from workers.cli.process_roles import build_child_specs
+from workers.cli.process_roles import build_child_process_specs
 from workers.runtime.dialogs import (
     build_dialog_tracking_settings,
     create_dialog_tracker,
@@ -456,7 +456,7 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
                 tables.access_control_tables.nonces.occupied_slot_count,
             )
         )
-        tables.access_control_tables.nonces.record_use(1, 1 << 41, 1, 0, 1)
+        tables.access_control_tables.nonces.check_and_record_nonce_count(1, 1 << 41, 1, 0, 1)
         tables.close(is_clean_shutdown=True)
     values, in_use = zip(*results, strict=True)
     assert values[0] == values[1] != values[2] == values[3]
@@ -518,7 +518,7 @@ def test_child_counts_and_grace_periods_follow_settings():
     settings: dict[str, Any] = {name: {"enabled": True} for name in ("auth", "dialog", "lookups")}
     settings |= {"listen": {"tcp": ["127.0.0.1"]}, "streams": {"processes": 2}, "cluster": pair}
     settings["workers"] = {"udp": 3, "grace_seconds": 7}
-    specs = build_child_specs(Config(**settings))
+    specs = build_child_process_specs(Config(**settings))
     actual = {spec.role: (spec.process_count, spec.shutdown_grace_s) for spec in specs}
     assert [spec.role for spec in specs if spec.starts_before_workers] == ["storage"]
     assert [spec.role for spec in specs if spec.reads_sip_udp_sockets] == ["udp worker"]
@@ -526,9 +526,9 @@ def test_child_counts_and_grace_periods_follow_settings():
     always = dict.fromkeys(("timekeeper", "tracer", "control"), (1, 7)) | {"udp worker": (3, 7)}
     expected = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}
     assert actual == always | expected | {"streams": (2, 7)}
-    assert {spec.role for spec in build_child_specs(Config())} == always.keys()
+    assert {spec.role for spec in build_child_process_specs(Config())} == always.keys()
     assert (
-        build_child_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role
+        build_child_process_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role
         == "notifier"
     )
 

@@ -22,7 +22,7 @@ from workers.settings.policy_script import load_policy
 from workers.settings.reloadable import RELOADABLE_SETTINGS
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.udp.revision import WorkerConfigRevision
+from workers.udp.revision import PreparedWorkerConfig
 
 # (section, setting, new value) -> (function that reads it from a worker, expected result)
 # fmt: off
@@ -156,7 +156,7 @@ def test_worker_applies_reloaded_setting(changed, seen, context, config, tmp_pat
     context.listeners = node.listeners
     results = []
     for context.config in (config, with_setting(config, section, name, value)):
-        WorkerConfigRevision(context, node.script).apply(node.worker, IDLE_LOOP)
+        PreparedWorkerConfig(context, node.script).apply_to_worker(node.worker, IDLE_LOOP)
         results.append(read_value(node.worker))
     assert results[1] == expected != results[0]
 
@@ -174,7 +174,7 @@ async def find_password(user, domain): return None
         file = tmp_path / "policy.py"
         file.write_text(text.format(statement))
         script, worker = load_policy(file), node.worker
-        WorkerConfigRevision(context, script).apply(worker, IDLE_LOOP)
+        PreparedWorkerConfig(context, script).apply_to_worker(worker, IDLE_LOOP)
         assert (worker.policy_reply_handler, worker.features[PolicyServices].find_password) == (
             script.on_reply,
             script.find_password,

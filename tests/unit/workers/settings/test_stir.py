@@ -35,7 +35,7 @@ from tests.support.features.stir_shaken import (
 )
 from workers.settings import reloadable
 from workers.settings.file import load_config
-from workers.settings.stir import stir_warnings
+from workers.settings.stir import find_stir_config_warnings
 from workers.settings.stir_files import load_certificates, load_crls, load_signing_key
 from workers.settings.stir_trust import TrustStore
 
@@ -56,14 +56,16 @@ def signer_under(*extensions: x509.ExtensionType) -> CertificateWithKey:
 
 def test_valid_certificate_is_cached_for_a_day_or_until_its_chain_expires(tmp_path):
     store, now = trust_store(tmp_path), time.time()
-    result = store.validate(THEIR_SIGNER.chain_pem, now)
+    result = store.validate_certificate_chain(THEIR_SIGNER.chain_pem, now)
     assert (result.status, result.service_provider_code, result.expires_at) == (
         200,
         "567J",
         now + 86_400,
     )
     expiring = issue_ca_certificate("Expiring", ROOT, days=(-1, 0.5))
-    result = store.validate(issue_signer_certificate("1234", expiring).chain_pem, now)
+    result = store.validate_certificate_chain(
+        issue_signer_certificate("1234", expiring).chain_pem, now
+    )
     assert result.expires_at == expiring.certificate.not_valid_after_utc.timestamp()
 
 
@@ -71,7 +73,10 @@ def test_minimal_certificates_are_accepted(tmp_path):
     minimal = issue_certificate(
         "Signer", issue_certificate("Issuer", ROOT, x509.BasicConstraints(True, 0)), CODE
     )
-    assert trust_store(tmp_path).validate(minimal.chain_pem, time.time()).status == 200
+    assert (
+        trust_store(tmp_path).validate_certificate_chain(minimal.chain_pem, time.time()).status
+        == 200
+    )
 
 
 NO_CHAIN = "no valid chain"
@@ -125,14 +130,14 @@ UNUSABLE = {
 @pytest.mark.parametrize("case", UNUSABLE)
 def test_unusable_certificate_gets_437(tmp_path, case):
     create, detail = UNUSABLE[case]
-    result = trust_store(tmp_path).validate(create().chain_pem, time.time())
+    result = trust_store(tmp_path).validate_certificate_chain(create().chain_pem, time.time())
     assert (result.status, result.public_key) == (437, "")
     assert detail in result.detail
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>", b"\xff\xfe\x00", OUR_SIGNER.chain_pem[:300]])
 def test_file_without_a_certificate_gets_436(tmp_path, body):
-    assert trust_store(tmp_path).validate(body, time.time()).status == 436
+    assert trust_store(tmp_path).validate_certificate_chain(body, time.time()).status == 436
 
 
 @pytest.mark.parametrize(
@@ -154,7 +159,8 @@ def test_file_without_a_certificate_gets_436(tmp_path, body):
 def test_revoked_certificate_gets_437(tmp_path, crl, statuses):
     store = trust_store(tmp_path, crl)
     results = [
-        store.validate(party.chain_pem, time.time()).status for party in (OUR_SIGNER, THEIR_SIGNER)
+        store.validate_certificate_chain(party.chain_pem, time.time()).status
+        for party in (OUR_SIGNER, THEIR_SIGNER)
     ]
     assert results == statuses
 
@@ -169,7 +175,7 @@ def test_same_serial_number_of_another_issuer_is_not_revoked(tmp_path):
     ).add_revoked_certificate(entry)
     crl = builder.sign(ADMINISTRATOR.key, empty.signature_hash_algorithm)
     store = trust_store(tmp_path, crl.public_bytes(Encoding.PEM))
-    assert store.validate(OUR_SIGNER.chain_pem, time.time()).status == 200
+    assert store.validate_certificate_chain(OUR_SIGNER.chain_pem, time.time()).status == 200
 
 
 SAVED_FORMS = {
@@ -274,8 +280,8 @@ def test_reload_cannot_start_the_lookups_process(tmp_path):
 def test_check_warns_of_an_outdated_revocation_list(tmp_path):
     (tmp_path / "sti-pa.crl").write_bytes(build_revocation_list(ROOT))
     settings = load_config(write_settings(tmp_path, REVOKED)).stir
-    assert list(stir_warnings(settings, time.time())) == []
-    (warning,) = stir_warnings(settings, time.time() + 2 * 86_400)
+    assert list(find_stir_config_warnings(settings, time.time())) == []
+    (warning,) = find_stir_config_warnings(settings, time.time() + 2 * 86_400)
     assert "next update was due" in warning
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, decode_dialog_record, encode_dialog_record
 from proxy.dialog.record import dialog_key, packed_early_and_active_count
-from proxy.dialog.rows import dialog_row, read_row_version
+from proxy.dialog.rows import dialog_record_to_sql_row, read_row_version
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import counters as counter_ids
@@ -76,7 +76,7 @@ def store(mirror: DialogSqlMirror, record: DialogRecord, payload: bytes = b"") -
 
 
 def insert(mirror: DialogSqlMirror, record: DialogRecord, **changed: Any) -> None:
-    row = schema.dialog_table.insert().values(dialog_row(record) | changed)
+    row = schema.dialog_table.insert().values(dialog_record_to_sql_row(record) | changed)
     mirror.database.run_in_transaction(lambda connection: connection.execute(row))
 
 
@@ -225,7 +225,7 @@ def test_dialog_too_large_for_row_is_logged(mirror, lines, monkeypatch):
     def too_large(_: DialogRecord) -> None:
         raise CorruptRecord("too large")
 
-    monkeypatch.setattr("workers.storage.dialog_mirror.dialog_row", too_large)
+    monkeypatch.setattr("workers.storage.dialog_mirror.dialog_record_to_sql_row", too_large)
     store(mirror, call()), mirror.reconcile_with_database()
     assert (versions(mirror), mirror.counters.get(counter_ids.ROWS_REJECTED_BY_DATABASE)) == ([], 1)
     assert "row refused table=dialog key=" in lines[-1]

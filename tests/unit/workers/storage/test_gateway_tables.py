@@ -132,7 +132,7 @@ def test_old_snapshots_are_deleted_and_latest_survives_restart(context, database
     successor._databases = [database]
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     assert context.tables.gateways.db_gateway_list_version == last + 1
-    successor.request_load(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
+    successor.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     assert context.tables.gateways.db_gateway_list_version == last + 2, "loaded only once"
@@ -274,7 +274,7 @@ def test_load_in_progress_is_visible_and_loads_are_serialized(context):
     tables.start_load_if_due(0.0)
     first = tables._thread
     (
-        tables.request_load(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])),
+        tables.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])),
         tables.start_load_if_due(0.0),
     )
     may_end.set()

@@ -308,7 +308,7 @@ def test_removal_record_is_kept_for_longest_registration(make_mirror, context):
     )
     retention_s, started_at = context.config.max_registration_seconds, int(time.time())
     mirror.clock.fetch_server_time = lambda _: started_at
-    mirror.tombstone_table.find_or_create()
+    mirror.tombstone_table.create_table_if_missing()
     insert = text("INSERT INTO sipherd_removed VALUES (:id, x'00', x'00', 1, :noted_at)")
     for number, age in enumerate((retention_s - 60, retention_s + 60)):
         values = {"id": number, "noted_at": started_at - age}
@@ -373,7 +373,7 @@ def test_stripe_or_whole_table_can_be_marked_pending(mirror, monkeypatch):
     assert {*mirror.keys_to_write} == keys
     mirror.flush()
     stripes = {key: table.hash_key(key) & table.lock_stripe_mask for key in keys}
-    mirror.queue_lock_stripe_for_writing(last := max(stripes.values()))
+    mirror.queue_all_records_in_lock_stripe(last := max(stripes.values()))
     assert {*mirror.keys_to_write} == {key for key in keys if stripes[key] == last}
 
 
@@ -570,7 +570,7 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
             bob,
             bob,
         ]
-    other.tombstone_table.find_or_create()
+    other.tombstone_table.create_table_if_missing()
     assert len(other.tombstone_table.read_new_tombstones()) == 4
     execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 100, version = 1")
     assert other.tombstone_table.read_new_tombstones() == [], (

@@ -495,11 +495,11 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     databases, now = DatabaseSet(context), int(time.time())
     groups, preloads = SubscriberPreloader(context, databases), []
     for at in (80.0, 90.0):
-        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
+        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
     assert groups.last_row_id < 0, "lookups spread over a long time are no burst"
     for at in (91.0, 165.0, 167.0):
-        groups.on_individual_lookups(1, at)
-        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
+        groups.count_lookups_and_preload_on_burst(1, at)
+        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
         preloads.append(groups.last_row_id == 0)
         while groups.preload_next_batch(now):
             pass
@@ -525,14 +525,14 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
                 fetched,
             )
         groups.last_row_id = 7
-        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 500.0)
+        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD, 500.0)
         assert groups.last_row_id == 7, "a running preload continues"
         databases.run_in_transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
         assert not groups.preload_next_batch(now)
-        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 700.0)
+        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD, 700.0)
         groups.last_row_id, databases.databases[0].breaker.is_enabled = 0, False
         assert not groups.preload_next_batch(now), "the database has become unavailable"
-        groups.on_individual_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 999.0)
+        groups.count_lookups_and_preload_on_burst(LOOKUP_COUNT_TRIGGERING_PRELOAD, 999.0)
         assert groups.last_row_id < 0
     databases.close()
     context.tables.close(is_clean_shutdown=True)

@@ -24,7 +24,7 @@ from proxy.storage.row_messages import (
     DatabaseSyncResponse,
     decode_database_sync_message,
     encode_checksum_announcement,
-    encode_sync_response,
+    encode_database_sync_response,
 )
 from tests.support.storage.sqlite_database import empty_database
 from tests.support.workers.changed_settings import with_setting
@@ -189,7 +189,7 @@ def test_timing_of_checksum_announcements_and_requests(context, tmp_path, monkey
         for n in (side.thread._row_replication_state.record_index.overall_checksum, 5, 6)
     )
     part, last = (
-        encode_sync_response(mark, DatabaseSyncResponse({}, [], next_bucket))
+        encode_database_sync_response(mark, DatabaseSyncResponse({}, [], next_bucket))
         for next_bucket in (77, 0)
     )
     for second, received, announces, requests in (
@@ -408,7 +408,7 @@ def config(config: Config) -> Config:
 
 def test_changed_rows_trigger_reload_in_their_readers(context):
     reloads: list[Any] = []
-    readers = RowCacheInvalidator(context, SimpleNamespace(request_load=reloads.append))  # type: ignore[arg-type]
+    readers = RowCacheInvalidator(context, SimpleNamespace(on_reload_requested=reloads.append))  # type: ignore[arg-type]
     context.tables.worker_by_call_id_shard.distribute_shards([1])
     readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
     readers.on_rows_changed({"dialplan": [["1"]]})
@@ -452,7 +452,7 @@ def test_changed_subscriber_row_invalidates_cache(context, more, is_kept):
     for key in keys:
         user_cache.store_result(key, RESULT_FOUND, b"", now)
     changes = {"subscriber": [["dave", "example.com"], ["alice", "example.com"]]} | more
-    readers = RowCacheInvalidator(context, SimpleNamespace(request_load=lambda _: None))  # type: ignore[arg-type]
+    readers = RowCacheInvalidator(context, SimpleNamespace(on_reload_requested=lambda _: None))  # type: ignore[arg-type]
     readers.on_rows_changed(changes | {"dispatcher": [["1"]]})
     assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [
         False,
@@ -604,7 +604,7 @@ def test_each_response_fits_message_size_limit(context, tmp_path, monkeypatch, r
     responses = [rows.build_sync_response(0, peer_checksums)]
     while responses[-1].next_bucket_index:
         responses.append(rows.build_sync_response(responses[-1].next_bucket_index, peer_checksums))
-    assert max(len(encode_sync_response(0, response)) for response in responses) < 3_000
+    assert max(len(encode_database_sync_response(0, response)) for response in responses) < 3_000
     assert sorted(record.key for response in responses for record in response.records) == sorted(
         keys
     )

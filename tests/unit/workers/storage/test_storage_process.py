@@ -24,7 +24,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import decode_dialog_record as decode_call
 from proxy.dialog.layout import FLAG_OPTIONS_PING_CALLER
 from proxy.dialog.record import dialog_key
-from proxy.dialog.rows import dialog_row
+from proxy.dialog.rows import dialog_record_to_sql_row
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.auth.result_cache import RESULT_FOUND
@@ -34,7 +34,7 @@ from proxy.limits import counters as counter_ids
 from proxy.limits.bounds import MAX_SQL_RESULT_BYTES, MAX_SQL_ROWS
 from proxy.registrar.binding import decode_bindings
 from proxy.registrar.edit import LocationEditor
-from proxy.registrar.row_differences import binding_contact_ids
+from proxy.registrar.row_differences import compute_contact_ids_for_bindings
 from proxy.registrar.rows import LocationRow
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.shm.history import EventKind, HistoryEvent
@@ -256,7 +256,11 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
 
     def record(event: object) -> None:
         seen.append(
-            (event, ring.processed_position(CHANGE_LOG_READER_ID_FOR_STORAGE) == ring.head_position)
+            (
+                event,
+                ring.position_processed_by_reader(CHANGE_LOG_READER_ID_FOR_STORAGE)
+                == ring.head_position,
+            )
         )
 
     def flush(table_id: int) -> bool:
@@ -265,7 +269,9 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
 
     monkeypatch.setattr(stores, "flush", flush)
     monkeypatch.setattr(
-        storage.process.log_of_writes_rejected_by_db, "add", lambda _, at: record(("refused", at))
+        storage.process.log_of_writes_rejected_by_db,
+        "publish_rejected_writes",
+        lambda _, at: record(("refused", at)),
     )
     assert storage.play() == [{"alice"}, set()]
     assert seen == [
@@ -323,7 +329,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     storage.register("a"), storage.call(1)
     storage.advance(1)
     assert (
-        context.tables.change_ring.processed_position(CHANGE_LOG_READER_ID_FOR_STORAGE)
+        context.tables.change_ring.position_processed_by_reader(CHANGE_LOG_READER_ID_FOR_STORAGE)
         == context.tables.change_ring.head_position
     ) == has_phones
     assert [*store.server.primary.documents] == [b"a@example.com"] * has_phones
@@ -1118,7 +1124,7 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
         assert status == b"200"
     ((record,),) = storage.query(QueryKind.LOOK_UP_BINDINGS, b"alice@example.com")
     as_in_other_modes = {
-        *binding_contact_ids(b"alice@example.com", decode_bindings(record), rows == 2)
+        *compute_contact_ids_for_bindings(b"alice@example.com", decode_bindings(record), rows == 2)
     }
     assert (storage.users(column="contact_id"), len(as_in_other_modes)) == (as_in_other_modes, rows)
     storage.play(11)
@@ -1135,7 +1141,7 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
     kinds = []
     while body := events.peek():
         kinds.append(HistoryEvent.decode(body).kind)
-        events.consume_peeked()
+        events.remove_peeked_message()
     assert kinds.count(EventKind.EXPIRED) == rows, "one event per row"
     assert kinds[0] == EventKind.REGISTERED
 
@@ -1189,7 +1195,7 @@ def test_dialog_that_ends_while_row_is_loaded_stays_ended(storage, monkeypatch):
     storage.play(1)
     (call,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     call.version += 1  # by another node
-    storage.execute("DELETE FROM dialog"), storage.put(dialog_row(call))
+    storage.execute("DELETE FROM dialog"), storage.put(dialog_record_to_sql_row(call))
 
     def come_between(record: DialogRecord) -> bytes:
         monkeypatch.setattr(dialog_mirror, "encode_dialog_record", encode)
@@ -1227,7 +1233,9 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
         record.timeout_at, record.profiles = now + 600, [(b"caller", b"alice")]
         record.flags = FLAG_OPTIONS_PING_CALLER
         record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=up, answered_at_ms=1)]
-        storage.put(dialog_row(record) | ({"dlg_id": 99} if name == "ours" else {}))  # by 0.1.0
+        storage.put(
+            dialog_record_to_sql_row(record) | ({"dlg_id": 99} if name == "ours" else {})
+        )  # by 0.1.0
     context.config = with_setting(
         context.config, "dialog", "options_ping_interval", 41
     )  # by a reload
@@ -2004,6 +2012,6 @@ def test_only_register_locks_rows_and_wildcard_removes_all(storage):
 def test_change_reader_is_given_time_in_milliseconds(storage):
     times = []
     storage.process.table_change_reader = SimpleNamespace(
-        encode_unread_changes=lambda _, at: times.append(at) or [], has_missed_changes=0
+        read_next_changes=lambda _, at: times.append(at) or [], has_missed_changes=0
     )
     assert (storage.process.queue_table_changes_for_db(1.5), times) == (0, [1_500])

@@ -41,7 +41,7 @@ pytestmark = pytest.mark.compiled
 def child_specs(config: Config) -> list[ChildProcessSpec]:
     from workers.cli import process_roles  # which needs the compiled modules
 
-    return process_roles.build_child_specs(config)
+    return process_roles.build_child_process_specs(config)
 
 
 @pytest.fixture(params=sorted(RECORDED.glob("running-*.tar.xz")), ids=lambda path: path.name)

@@ -397,7 +397,7 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     resources.live_upgrade_history.symlink_free_start_command = (
         resources.live_upgrade_history.start_command.model_copy(update={"path": "/opt/1"})
     )
-    resources.config_reload_state.ask_processes_to_prepare()
+    resources.config_reload_state.ask_processes_to_prepare_reload()
     resources.config_reload_state.commit_or_abort_reload(should_commit=True)
     resources.config_reload_state.set_active_revision(family.slots[1].row, 1)
     resources.open_worker_sockets_and_files([Endpoint("127.0.0.2", find_free_port())], [3])

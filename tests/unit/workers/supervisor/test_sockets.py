@@ -572,7 +572,11 @@ def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
 
 def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
     sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
-    shedder.hash_salt, shedder.hash_threshold_for_shedding, shedder.count_kernel_drops = (
+    (
+        shedder.hash_salt,
+        shedder.hash_threshold_for_shedding,
+        shedder.add_kernel_drops_to_shed_count,
+    ) = (
         SALT,
         lambda kind: 65_536,
         int,
@@ -598,7 +602,9 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
 def test_every_socket_gets_filter_and_loses_it_after_overload(sock):
     sent, results = [request(b"REGISTER", 1)], []
     shedder: Any = SimpleNamespace(
-        hash_salt=SALT, hash_threshold_for_shedding=lambda kind: 65_536, count_kernel_drops=int
+        hash_salt=SALT,
+        hash_threshold_for_shedding=lambda kind: 65_536,
+        add_kernel_drops_to_shed_count=int,
     )
     counters = ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:

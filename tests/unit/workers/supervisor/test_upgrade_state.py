@@ -22,7 +22,7 @@ from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade_state
 from workers.supervisor.slots import ProcessExit
-from workers.supervisor.upgrade import parse_dry_run_result
+from workers.supervisor.upgrade import parse_version_from_upgrade_dry_run
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.supervisor.upgrade_restore import (
     adopt_inherited_children,
@@ -308,7 +308,9 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
 
 
 def test_trial_run_reports_its_version():
-    assert parse_dry_run_result(ProcessExit(1, 0), ["noise", '{"version":"2"}']) == "2"
+    assert (
+        parse_version_from_upgrade_dry_run(ProcessExit(1, 0), ["noise", '{"version":"2"}']) == "2"
+    )
 
 
 @pytest.mark.parametrize(
@@ -324,7 +326,7 @@ def test_trial_run_reports_its_version():
 )
 def test_failed_trial_run_reports_the_reason(lines, exit, message):
     with pytest.raises(SipherdError) as caught:
-        parse_dry_run_result(exit, lines)
+        parse_version_from_upgrade_dry_run(exit, lines)
     assert message in str(caught.value)
 
 

@@ -12,8 +12,8 @@ from workers.system.pure_python import (
     PURE_PYTHON_ENV_VAR,
     SOURCE_ROOT_DIRECTORY,
     PurePythonImportFinder,
-    select_compiled_or_source,
     unset_pure_python_env_var,
+    use_pure_python_unless_fully_compiled,
 )
 
 
@@ -30,7 +30,7 @@ def test_plain_sources_are_used_only_until_all_is_compiled(is_compiled, monkeypa
     monkeypatch.setattr(pure_python, "is_compiled", lambda: is_compiled)
     monkeypatch.setattr(sys, "meta_path", [None])
     monkeypatch.setenv(PURE_PYTHON_ENV_VAR, "1")
-    select_compiled_or_source(), unset_pure_python_env_var()
+    use_pure_python_unless_fully_compiled(), unset_pure_python_env_var()
     observed = (
         isinstance(sys.meta_path[0], PurePythonImportFinder),
         PURE_PYTHON_ENV_VAR in os.environ,

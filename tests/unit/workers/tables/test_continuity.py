@@ -75,7 +75,7 @@ def test_dropping_corrupt_record_resets_timestamp(open_table):
     assert table.commit(b"alice", 0, b"record", 0, 1)
     write_clean_shutdown_marker(table, 5, 120)
     table.arena.put(
-        table.slabs.follow_slot_pointer(table.bucket_head_offset(table.hash_key(b"alice"))) + 40,
+        table.slabs.read_slot_pointer(table.bucket_head_offset(table.hash_key(b"alice"))) + 40,
         b"?",
     )
     table.close(is_clean_shutdown=True)

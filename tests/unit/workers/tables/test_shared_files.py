@@ -50,7 +50,7 @@ def test_synced_state_is_per_cluster(config, log):
     first = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
     second = {"id": 5, "peers": {3: "tcp://127.0.0.3"}, "contents": ["limits"]}
     tables = open_shared_tables(with_all(config, cluster=first | {"further": [second]}), log)
-    tables.cluster_state.set_synced(5, True)
+    tables.cluster_state.set_node_in_sync_with_cluster(5, True)
     assert [tables.cluster_state.is_synced(cluster_id) for cluster_id in (1, 5)] == [False, True]
     tables.close(is_clean_shutdown=True)
 

@@ -209,7 +209,7 @@ def test_each_table_reports_changes_under_its_id(config, log):
     reader = TableChangeLogReader(tables.change_ring)
     for table in table_by_id.values():
         table.commit(b"key", 0, b"record", 99, 1)
-    assert [change.table for change in reader.encode_unread_changes(9, 0)] == [*table_by_id]
+    assert [change.table for change in reader.read_next_changes(9, 0)] == [*table_by_id]
     tables.close(is_clean_shutdown=True)
 
 
@@ -408,7 +408,10 @@ def test_nonce_older_than_new_table_file_is_rejected(config, log):
     before_ms = wall_ms() - 1_000
     tables = open_shared_tables(Config.model_validate(sections | settings), log)
     now_ms = wall_ms() + 1
-    used = [tables.nonces.record_use(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
+    used = [
+        tables.nonces.check_and_record_nonce_count(at, at, 1, 1, now_ms // 1_000)
+        for at in (before_ms, now_ms)
+    ]
     assert used == [NONCE_TOO_OLD, NONCE_ACCEPTED]
     tables.close(is_clean_shutdown=True)
 

@@ -85,7 +85,7 @@ def make(
         harnesses.append(RegistrationHarness(context))
         return harnesses[-1]
 
-    monkeypatch.setattr(registrations, "send_to_worker_of_call", send)
+    monkeypatch.setattr(registrations, "send_to_worker_owning_call", send)
     return make_harness
 
 
@@ -183,7 +183,7 @@ def test_trunk_sharing_tag_selects_registering_node(
     assert len(timekeeper.tick(groups, is_active=True)) == 1, "an unknown tag is ignored"
     members[:] = [member._replace(tag="trunks") for member in members]
     assert timekeeper.tick(groups, is_active=True) == []
-    page.set_sharing_tag_state(b"trunks", 1, active=True)
+    page.set_sharing_tag_state(b"trunks", 1, is_active=True)
     assert len(timekeeper.tick(groups, is_active=False)) == 1
     assert len(timekeeper.tick(gateway_sets(uri="sip:192.0.2.51"), is_active=True)) == 2, (
         "a trunk without a tag is registered by the active node"

@@ -254,7 +254,7 @@ def test_active_tag_holder_expires_all_bindings_without_grace_period(context, mo
     binding.expires_at, binding.origin_node, binding.replication_version = NOW, 8, 1
     commit_bindings(context.tables.location, b"theirs@x", 0, [binding])
     assert TableSweeper(context).remove_expired_bindings(NOW) == 0
-    page.set_sharing_tag_state(b"vip", 1, active=True)
+    page.set_sharing_tag_state(b"vip", 1, is_active=True)
     assert TableSweeper(context).remove_expired_bindings(NOW) == 1
 
 

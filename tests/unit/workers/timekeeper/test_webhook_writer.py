@@ -355,7 +355,7 @@ def test_only_active_node_reports_call(calls):
     node.call()
     for second in range(1, 5):
         if second == 3:
-            page.set_sharing_tag_state(b"vip", 1, active=True)
+            page.set_sharing_tag_state(b"vip", 1, is_active=True)
         node.timekeeper.report_answered_calls_to_webhook(float(second), NOW_MS + 1_000 * second)
         results.append(len(node.queued_events()))
     assert results == [0, 0, 1, 1]

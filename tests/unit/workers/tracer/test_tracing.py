@@ -359,7 +359,7 @@ def test_disabled_trace_stays_disabled_after_tracer_crash(context, commands, rel
         for order in commands:
             world.command(b'{"on":%b}' % order)
     (
-        context.config_reload_state.ask_processes_to_prepare(),
+        context.config_reload_state.ask_processes_to_prepare_reload(),
         context.config_reload_state.commit_or_abort_reload(should_commit=reloads),
     )
     for _ in range(2):

@@ -30,7 +30,7 @@ from workers.udp.dispatch import DrainingWorker
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
-    from workers.udp.dispatch import CallDispatcher
+    from workers.udp.dispatch import CallToWorkerDispatcher
 
 Outgoing = tuple[bytes, Address, int, Transaction | None]
 PEERS = 3
@@ -182,13 +182,13 @@ def inboxes() -> list[InterProcessQueue]:
 
 
 @pytest.fixture
-def dispatch(inboxes: list[InterProcessQueue]) -> CallDispatcher:
+def dispatch(inboxes: list[InterProcessQueue]) -> CallToWorkerDispatcher:
     """Return the dispatcher of worker 0 of two. Worker 1 never sleeps, so it needs no eventfd."""
-    from workers.udp.dispatch import CallDispatcher
+    from workers.udp.dispatch import CallToWorkerDispatcher
 
     counters = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT).counters(0)
     shards = CallIdToWorkerMap.create(None, 2)
-    return CallDispatcher(0, shards, list(inboxes), [-1, -1], counters)
+    return CallToWorkerDispatcher(0, shards, list(inboxes), [-1, -1], counters)
 
 
 def message_for_other_worker(start: bytes) -> bytes:
@@ -198,7 +198,9 @@ def message_for_other_worker(start: bytes) -> bytes:
 
 
 def received(
-    worker_socket: DatagramSocket, dispatch: CallDispatcher, inboxes: list[InterProcessQueue]
+    worker_socket: DatagramSocket,
+    dispatch: CallToWorkerDispatcher,
+    inboxes: list[InterProcessQueue],
 ) -> tuple[list[bytes], list[bytes]]:
     """Call `receive` once; return the datagrams kept here and those handed to worker 1."""
     batch: list[tuple[int, bytes, int, bytes]] = []

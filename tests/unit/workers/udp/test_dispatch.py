@@ -26,12 +26,12 @@ from workers.runtime.internal_messages import (
     RetryingInboxSender,
     broadcast_to_workers,
     send_internal_message,
-    send_to_worker_of_call,
+    send_to_worker_owning_call,
 )
 from workers.runtime.mailbox import IpcMailbox
 from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
-from workers.udp.dispatch import CallDispatcher, DrainingWorker
+from workers.udp.dispatch import CallToWorkerDispatcher, DrainingWorker
 from workers.udp.draining import DrainingCallRegistry
 
 OUR_WORKER, OTHER_WORKER, DRAINING_WORKER = 0, 1, 5
@@ -48,7 +48,9 @@ class DispatchSetup:
         ]
         self.slots = ProcessTable.create(None, 1, counter_ids.COUNTER_COUNT)
         shards = CallIdToWorkerMap.create(None, 2)
-        self.dispatch = CallDispatcher(0, shards, self.inboxes, [-1] * 6, self.slots.counters(0))
+        self.dispatch = CallToWorkerDispatcher(
+            0, shards, self.inboxes, [-1] * 6, self.slots.counters(0)
+        )
         self.draining_calls = CallIdsOfDrainingWorker.create()
         self.before = InterProcessQueue.create(None, 65_536)
 
@@ -105,7 +107,7 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
 def test_sleeping_worker_is_woken_for_handed_over_request():
     post, eventfd = DispatchSetup(), os.eventfd(0, os.EFD_NONBLOCK)
     counters = post.slots.counters(0)
-    dispatch = CallDispatcher(
+    dispatch = CallToWorkerDispatcher(
         0, CallIdToWorkerMap.create(None, 2), post.inboxes, [-1, eventfd], counters
     )
     assert post.inboxes[1].request_wakeup()
@@ -159,7 +161,7 @@ def test_internal_message_wakes_sleeping_worker(context):
 def test_internal_message_goes_to_owner_of_call(context):
     for call_id in (b"a@b", b"c", b"d-e-f"):
         owner = context.tables.worker_by_call_id_shard.owning_worker(hash_call_id(call_id))
-        assert send_to_worker_of_call(context, call_id, 1, call_id)
+        assert send_to_worker_owning_call(context, call_id, 1, call_id)
         assert [data for *_, data in context.tables.inbox(owner).pop_batch(10)] == [
             b"\x01" + call_id
         ]
@@ -203,7 +205,7 @@ def test_worker_started_after_sender_receives_messages(context):
     assert [tables.inboxes[index], tables.calls_of_draining_workers[index]] == [None, None]
     for number in (1, 2):
         assert send_internal_message(context, index, number, b"errand")
-        assert send_to_worker_of_call(context, b"old", number, b"call")
+        assert send_to_worker_owning_call(context, b"old", number, b"call")
     messages = [data for *_, data in inbox.pop_batch(9)]
     assert messages == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
     assert None not in (tables.inboxes[index], tables.calls_of_draining_workers[index]), (
@@ -290,7 +292,7 @@ def test_draining_worker_keeps_calls_it_sent_requests_in():
     live.symmetric_difference_update({5, 7})
     publisher.remove_finished_calls()
     assert [draining_calls.contains_call(call) for call in calls] == [False, True, False, False]
-    publisher.publish_call(5)
+    publisher.announce_call_to_new_workers(5)
     assert draining_calls.contains_call(5), "a new call with the same Call-ID"
 
 
@@ -313,7 +315,7 @@ def test_message_survives_a_descheduled_lock_holder(context, monkeypatch, messag
         send_internal_message(context, 1, 3, b"result")
     else:
         counters = context.tables.process_table.counters(0)
-        dispatcher = CallDispatcher(
+        dispatcher = CallToWorkerDispatcher(
             0, CallIdToWorkerMap.create(None, 2), [None, inbox], [], counters
         )
         for number in range(20):

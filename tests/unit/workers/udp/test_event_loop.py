@@ -29,7 +29,7 @@ from tests.support.calls.world import World
 from tests.support.workers.transaction_user import Caller
 from workers.system.wakeups import ChangeLogNotifier
 from workers.udp.datagrams import DatagramSocket, SystemPoller
-from workers.udp.dispatch import CallDispatcher
+from workers.udp.dispatch import CallToWorkerDispatcher
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.loop_io import BatchSocket, Poller
 
@@ -63,7 +63,7 @@ def loop(world: World) -> WorkerEventLoop:
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
     inbox = InterProcessQueue.create(size=4096)
     readers = ChangeLogNotifier(ChangeLogRingBuffer.create(None, 64), [])
-    dispatch = CallDispatcher(
+    dispatch = CallToWorkerDispatcher(
         0, CallIdToWorkerMap.create(None, 1), [inbox], [wake_fd], world.counters
     )
     return WorkerEventLoop(

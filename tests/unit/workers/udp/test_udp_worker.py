@@ -419,7 +419,10 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
 
 def test_answered_calls_are_no_unfinished_work():
     lifecycle, _ = stopping([TransactionState.ACCEPTED, TransactionState.COMPLETED])
-    assert (lifecycle.count_unfinished_requests(), lifecycle.expects_more_messages()) == (0, False)
+    assert (lifecycle.count_unfinished_requests(), lifecycle.expects_acks_or_retransmissions()) == (
+        0,
+        False,
+    )
     lifecycle.worker.features[DelayedRegisterResponses] = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
     assert lifecycle.count_unfinished_requests() == 1, (
         "a REGISTER that waits for the database counts"
@@ -431,17 +434,17 @@ def test_answered_calls_are_no_unfinished_work():
 @pytest.mark.parametrize("state", [TransactionState.ACCEPTED, TransactionState.COMPLETED])
 def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     lifecycle, invites = stopping([TransactionState.PROCEEDING])
-    assert not lifecycle.expects_more_messages()
+    assert not lifecycle.expects_acks_or_retransmissions()
     lifecycle.worker.now, lifecycle.worker_table.is_stopping = 200.0, False
     assert lifecycle.count_unfinished_requests() == 1, (
         "a draining worker waits for as long as the call rings"
     )
     lifecycle.worker_table.is_stopping = True
     invites[0].state = state
-    assert lifecycle.expects_more_messages()
+    assert lifecycle.expects_acks_or_retransmissions()
     assert lifecycle.count_unfinished_requests() == 0
     lifecycle.worker.now += SHUTDOWN_ACK_WAIT_S
-    assert not lifecycle.expects_more_messages()
+    assert not lifecycle.expects_acks_or_retransmissions()
 
 
 # -- When a worker reads its neighbour's sockets --------------------------------------------------
@@ -568,7 +571,9 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     results = []
     for recovery.cluster_state in (
         None,
-        SimpleNamespace(is_this_node_responsible=lambda tag, node: (tag, node) in active_tags),
+        SimpleNamespace(
+            is_this_node_responsible_for_record=lambda tag, node: (tag, node) in active_tags
+        ),
     ):
         rows = [(7, os.getpid()), (7, 2**31 - 1), (8, os.getpid()), (9, 2**31 - 1)]
         results.append(
@@ -747,7 +752,7 @@ def test_register_gets_503_when_database_write_times_out(context, tmp_path):
         worker = harness.worker.worker_context
         assert (
             worker.internal_message_handlers[InternalMessage.DATABASE_WRITES_COMMITTED]
-            == worker.features[DelayedRegisterResponses].send_responses_once_stored
+            == worker.features[DelayedRegisterResponses].send_responses_for_stored_bindings
         )
         parked = worker.features.get(DelayedRegisterResponses)
         assert (
@@ -1032,7 +1037,7 @@ def test_tagged_periodic_task_runs_on_active_node_only(context):
     results = []
     for context.tables.cluster_state in (None, page):
         results.append(create_task_scheduler(context, None)._is_active_for_sharing_tag("vip"))  # type: ignore[arg-type]
-    page.set_sharing_tag_state(b"vip", 1, active=True)
+    page.set_sharing_tag_state(b"vip", 1, is_active=True)
     results.append(create_task_scheduler(context, None)._is_active_for_sharing_tag("vip"))  # type: ignore[arg-type]
     assert results == [True, False, True]
 
@@ -1042,7 +1047,7 @@ def test_periodic_task_run_blocks_next_while_its_process_lives(context):
     for context.process_table_row in (5, 3, 0):  # the first row has no process
         works = create_task_scheduler(context, None)  # type: ignore[arg-type]
         results.append(
-            works._job_runs_of_all_workers.try_begin_run(
+            works._job_runs_of_all_workers.try_begin_task_run(
                 b"work", 1, 1_000 + len(results), works._is_process_alive
             )
         )

@@ -35,7 +35,7 @@ from tests.support.calls.scripted_phone import ScriptedPhone
 from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.forked_process import forked_process
 from tests.support.workers.udp_worker import Harness
-from workers.control.commands.dialog_base import mark_for_termination
+from workers.control.commands.dialog_base import mark_dialog_for_termination
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.settings.node import ListenSettings
@@ -46,7 +46,7 @@ from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamListenersAndQueues
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
-from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S, reject_new_requests
+from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S, wrap_policy_to_reject_new_requests
 from workers.udp.process import UdpWorker, run
 from workers.udp.socket_filter import attach_socket_filter, build_shedding_filter
 
@@ -262,7 +262,7 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     new = b"INVITE sip:a@example.com SIP/2.0\r\n" + head.replace(b";tag=a", b"")
     call = worker.dialog_tracker.create(parse(new), worker_address)
     call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), worker_address, phone)
-    assert call.modify_record(partial(mark_for_termination, now=0))
+    assert call.modify_record(partial(mark_dialog_for_termination, now=0))
     worker.internal_message_handlers[InternalMessage.DIALOG_TIMER_EXPIRED](call.key)
     assert "BYE" in {message.method for message in harness.send()}
     assert worker.dialog_tracker.subscriptions.table is harness.context.tables.subscriptions
@@ -652,7 +652,10 @@ def test_draining_worker_rejects_only_on_removed_listeners(harness):
     async def policy(request: SimpleNamespace) -> None:
         served.append(request.listener)
 
-    served, decide = [], reject_new_requests(policy, frozenset({1}), harness.worker.loop.counters)
+    served, decide = (
+        [],
+        wrap_policy_to_reject_new_requests(policy, frozenset({1}), harness.worker.loop.counters),
+    )
     for listener in (0, 1):
         request = SimpleNamespace(in_dialog=False, listener=listener, reply=lambda *_, **__: None)
         next(decide(request).__await__(), None)
