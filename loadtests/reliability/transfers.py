@@ -266,7 +266,7 @@ def _actual_and_expected_final_counts(
     wait_until(lambda: len(_read_cdrs_except_moh(server)) >= expected, WAIT_TIMEOUT_S, 0.5)
     wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_TIMEOUT_S, 0.5)
     cdrs = _read_cdrs_except_moh(server)
-    calls = Counter(int(_SCENARIO_NUMBER_PATTERN.findall(cdr["call_id"])[0]) for cdr in cdrs)
+    calls = Counter(int(_SCENARIO_NUMBER_PATTERN.findall(cdr["callee"])[0]) for cdr in cdrs)
     (carrier,) = server.ctl("gateway_list")["Gateways"]
     actual = {
         "left": server.ctl("dlg_list")["count"],
@@ -279,7 +279,7 @@ def _actual_and_expected_final_counts(
             [
                 (cdr["callee"], cdr["reason"], cdr["code"], cdr["joined"])
                 for cdr in cdrs
-                if int(_SCENARIO_NUMBER_PATTERN.findall(cdr["call_id"])[0]) == scenario_number
+                if int(_SCENARIO_NUMBER_PATTERN.findall(cdr["callee"])[0]) == scenario_number
             ]
             for scenario_number, kind in completed_scenarios.items()
             if calls[scenario_number] != _CDR_COUNT_BY_SCENARIO[kind]
