@@ -58,6 +58,7 @@ from workers.convert.script.grammar import (
     format_expression,
     walk_expression,
 )
+from workers.convert.script.reading import NUMBER_BY_BOOLEAN_KEYWORD
 from workers.convert.script.tokens import ADDRESS_TOKEN
 from workers.convert.tables.mappings import SEVERITY_SECURITY
 
@@ -68,8 +69,7 @@ _DIVISION_FUNCTION_BY_OPERATOR: Final = {"/": "divide_toward_zero", "%": "remain
 _PYTHON_LITERAL_BY_SCRIPT_KEYWORD: Final = {
     "null": NONE_LITERAL,
     "max_len": PythonExpression("65535", INT_TYPE),
-    **dict.fromkeys(("yes", "true", "on", "enable"), PythonExpression("1", INT_TYPE)),
-    **dict.fromkeys(("no", "false", "off", "disable"), ZERO_LITERAL),
+    **{word: PythonExpression(text, INT_TYPE) for word, text in NUMBER_BY_BOOLEAN_KEYWORD.items()},
     **{name: str_literal(name) for name in ("udp", "tcp", "tls", "sctp", "ws", "wss")},
 }
 

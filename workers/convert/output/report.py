@@ -128,12 +128,13 @@ def format_conversion_summary(
     return "The conversion is complete: no line needs a decision"
 
 
+_SECRET_PARAMETER_REGEX: Final = "(?:passw(?:or)?d|secret|credential|_key|_pw)"
 # A password in a URL, the value of a parameter that holds one, or a private key. Each match has one
 # group, with the text before the secret.
 _SECRET_PATTERN: Final = re.compile(
     r"((?::[\w.-]+|//[\w.-]*):)[^\s\"',)]+(?=@)"
-    r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
-    r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"\s*,\s*))[A-Za-z_]\w*"
+    rf"|(?i:({_SECRET_PARAMETER_REGEX}\"?\s*[, ]\s*\"))[^\"\n]+"
+    rf"|(?i:({_SECRET_PARAMETER_REGEX}\"\s*,\s*))[A-Za-z_]\w*"
     r"|(-----BEGIN [A-Z ]*PRIVATE KEY-----)(?:.|\n {6})*?(?=-----END|\n(?! {6})|\Z)"
 )
 _DEFINITION_PATTERN: Final = re.compile(r"(!(?:subst\w*|\w*def(?:ine)?)\s+\W*(\w+)[^\w\n])[^\n]+")

@@ -319,7 +319,7 @@ async def run_branch_route_per_target(
 
 
 def allow_retry_of_failed_target(request: sipherd.Request) -> None:
-    """Let this failure_route relay again, even to the target that has just failed."""
+    """Allow this failure_route to relay again, even to the target that has just failed."""
     request.values["last_target"] = None, None
 
 

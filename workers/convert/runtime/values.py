@@ -279,14 +279,19 @@ def message_with_applied_changes(request: sipherd.Request) -> Any:
     return request.values.get("applied changes") or request.received
 
 
+def authorization_headers(request: sipherd.Request) -> list[str]:
+    """Return the values of the received Proxy-Authorization and Authorization headers."""
+    headers = request.received.headers
+    return headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
+
+
 def credentials_field(request: sipherd.Request, name: str) -> str | None:
     """Return one parameter, such as "username", of the request's digest credentials.
 
     After authentication, "user" and "realm" are the verified ones. Otherwise, if the credentials
     name several users, return their whole text: it equals no user, but filters still match it.
     """
-    headers, user = request.received.headers, request.values.get("user")
-    lines = headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
+    lines, user = authorization_headers(request), request.values.get("user")
     if user and name in ("user", "realm"):
         return str(user.name if name == "user" else user.realm)
     pairs = [pair for line in lines for pair in parse_param_list(line[len("Digest") :], ",")]
@@ -300,11 +305,9 @@ def credentials_field(request: sipherd.Request, name: str) -> str | None:
 
 def has_credentials(request: sipherd.Request, realm: str) -> bool:
     """Return True if any of the request's digest credentials are for `realm`."""
-    headers = request.received.headers
-    lines = headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
     return any(
         ("realm", realm.lower()) in parse_param_list(line[len("Digest") :].lower(), ",")
-        for line in lines
+        for line in authorization_headers(request)
     )
 
 

@@ -17,10 +17,11 @@ _M4_LINE_MARKER_PATTERN: Final = re.compile(r'#line (\d+)(?: "(.*)")?')
 M4_TIMEOUT_S: Final = 20
 # disabled m4 builtins that have side effects
 _UNSAFE_M4_BUILTINS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")
-_BOOLEAN_BY_WORD: Final = {
-    **dict.fromkeys(("yes", "on", "true", "enable", "enabled"), "1"),
-    **dict.fromkeys(("no", "off", "false", "disable", "disabled"), "0"),
+NUMBER_BY_BOOLEAN_KEYWORD: Final = {
+    **dict.fromkeys(("yes", "on", "true", "enable"), "1"),
+    **dict.fromkeys(("no", "off", "false", "disable"), "0"),
 }
+_BOOLEAN_BY_WORD: Final = NUMBER_BY_BOOLEAN_KEYWORD | {"enabled": "1", "disabled": "0"}
 
 
 class SourceLine(NamedTuple):

@@ -25,7 +25,7 @@ from workers.convert.output.report import (
 )
 from workers.convert.script.grammar import GlobalSetting
 from workers.convert.script.index import ScriptIndex, ScriptSetting
-from workers.convert.script.reading import normalize_bool_or_hex_setting
+from workers.convert.script.reading import NUMBER_BY_BOOLEAN_KEYWORD, normalize_bool_or_hex_setting
 from workers.convert.settings.converters import (
     SETTING_CONVERTER_BY_CONVERSION_KIND,
     DispatcherEntry,
@@ -184,8 +184,7 @@ class SettingsBuilder:
     def _convert_custom_parameter(self, setting: GlobalSetting) -> None:
         """Convert `pstn.gw_ip = "10.0.0.1" desc "..."` into the policy constant PSTN_GW_IP."""
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
-        value = re.sub("^(?:yes|true|on|enable)$", "1", value)
-        value = re.sub("^(?:no|false|off|disable)$", "0", value)
+        value = NUMBER_BY_BOOLEAN_KEYWORD.get(value, value)
         name, text = setting.name.replace(".", "_").upper(), self.script.resolve_defines(value)
         is_number = re.fullmatch(r"-?\d+", self.script.defines.get(value, value))
         self.constants_for_route_translation[name] = (
