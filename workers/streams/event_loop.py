@@ -235,13 +235,14 @@ class ConnectionEventLoop(OpenConnections):
             self.close(connection, error.reason or "TLS error")
             return
         output = self._pop_pending_output(connection)
-        self.write(connection, output)
+        if output:
+            self.write(connection, output)
+        elif not rest:  # no reply will carry the TCP ACK that the client's next write may wait for
+            send_quick_ack(connection.fd)
         if connection.state == STATE_OPEN:
             self.remove_from_pending_handshakes(connection)
             if rest:
                 self._process_plaintext(connection, rest)
-            elif not output:
-                send_quick_ack(connection.fd)
         if connection.is_half_closed:
             self._close_if_drained(connection)
         elif connection.tls_layer is not None and connection.tls_layer.is_peer_closed:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import socket
 import ssl
+import termios
 import threading
 import time
 from collections.abc import Callable
@@ -499,6 +501,16 @@ def test_close_notify_right_after_the_handshake_is_handled(settings: TlsSettings
         ((source, data),) = server.workers.messages
         assert (source.hostport, source.transport) == (b"127.0.0.9:40001", TLS)
         assert (data, server.loop.connections) == (RESPONSE % (1, 1), {})
+
+
+@pytest.mark.parametrize("transport", [TLS, WSS])
+def test_last_handshake_message_is_acknowledged_at_once(settings: TlsSettings, transport) -> None:
+    """With Nagle's algorithm, the client's first request waits for this TCP ACK."""
+    with harness(transport=transport, tls=settings) as server, server.connect() as tcp:
+        tcp.sendall(before_last_handshake_message(server, tcp).encrypt(b""))
+        server.run_iterations(2)
+        unacknowledged_bytes = fcntl.ioctl(tcp, termios.TIOCOUTQ, bytes(4))
+        assert unacknowledged_bytes == bytes(4)
 
 
 def test_partial_record_does_not_extend_the_message_timeout(settings: TlsSettings) -> None:
