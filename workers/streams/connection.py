@@ -128,7 +128,7 @@ class StreamConnection(TimerOwner):
         """Remove and return the last bytes to send before the connection is closed.
 
         They are the queued output followed, where applicable, by a WebSocket close frame and a TLS
-        build_close_notify_alert.
+        close_notify.
         """
         if self.state != STATE_OPEN or self.bytes_awaiting_writable_socket:
             return b""

@@ -36,7 +36,7 @@ class TlsLayer:
         )
         self.is_input_at_record_boundary = True  # the input so far ends at a record boundary
         self.pending_output = b""
-        self.is_peer_closed = False  # the peer has sent build_close_notify_alert
+        self.is_peer_closed = False  # the peer has sent close_notify
 
     def do_handshake(self, data: bytes) -> bytes | None:
         """Continue the TLS handshake with newly received bytes; may raise ssl.SSLError.
@@ -79,7 +79,7 @@ class TlsLayer:
             if len(chunk) < size and not _incoming_bio.pending:
                 break  # raising SSLWantReadError costs more than decrypting
         if _incoming_bio.pending:
-            _incoming_bio.read()  # discard data after build_close_notify_alert
+            _incoming_bio.read()  # discard data after close_notify
         if _outgoing_bio.pending:
             self.pending_output += _outgoing_bio.read()
         return plaintext
@@ -109,10 +109,8 @@ class TlsLayer:
         return output + _outgoing_bio.read()
 
     def build_close_notify_alert(self) -> bytes:
-        """Return the build_close_notify_alert alert, which shows the peer that nothing was
-        truncated.
-        """
-        with suppress(ssl.SSLError):  # shutdown would wait for the peer's build_close_notify_alert
+        """Return the close_notify alert, which shows the peer that nothing was truncated."""
+        with suppress(ssl.SSLError):  # shutdown would wait for the peer's close_notify
             self.ssl_object.shutdown()
         output, self.pending_output = self.pending_output, b""
         return output + _outgoing_bio.read()

@@ -396,7 +396,7 @@ def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
         source = from_ring(server.workers.messages[0][0])
         phone.settimeout(0.2)
         with pytest.raises(TimeoutError):
-            phone.unwrap()  # sends build_close_notify_alert and waits for the server's
+            phone.unwrap()  # sends close_notify and waits for the server's
         server.run_iterations()
         phone.settimeout(5)
         server.send(source, RESPONSE % (1, 1))
