@@ -151,7 +151,8 @@ class TcpTlsBenchmark(WorkerBenchmark):
         self.valgrind_counter.send_request_to_valgrind(
             ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST
         )
-        self.tcp_tls_event_loop.run_iteration(self.tcp_tls_event_loop.wait_for_events(0.0))
+        events = self.tcp_tls_event_loop.wait_for_events(0.0)
+        self.tcp_tls_event_loop.run_iteration(events, self.now)
         self.worker_event_loop.max_next_sleep_s = 0.0
         self.worker_event_loop.wait_for_events()
         self.worker_event_loop.run_iteration()

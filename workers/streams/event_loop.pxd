@@ -40,7 +40,7 @@ cdef class ConnectionEventLoop(OpenConnections):
     cdef readonly bint is_accepting
     @cython.locals(connection=StreamConnection, other_fds=list, ready_listeners=list,
                    connections=list, fd=int, mask=int, event="long long", is_busy=bint)
-    cpdef list run_iteration(self, list events)
+    cpdef list run_iteration(self, list events, double now)
     cpdef list wait_for_events(self, double timeout_s)
     @cython.locals(data=bytes)
     cpdef bint _on_readable(self, StreamConnection connection) except *

@@ -117,13 +117,14 @@ class ConnectionEventLoop(OpenConnections):
             else:
                 self.poller.unregister(fd)
 
-    def run_iteration(self, events: list[int]) -> list[int]:
+    def run_iteration(self, events: list[int], now: float) -> list[int]:
         """Run one iteration of the event loop: handle socket events and the workers' messages.
 
-        Return the ready file descriptors that this loop does not handle itself. New connections are
-        accepted last, so that established ones are still served during a flood of handshakes.
+        `now` is the monotonic time. Return the ready file descriptors that this loop does not
+        handle itself. New connections are accepted last, so that established ones are still served
+        during a flood of handshakes.
         """
-        self.now = time.monotonic()
+        self.now = now
         self.wall_ns = time.time_ns()
         other_fds: list[int] = []
         ready_listeners: list[StreamListener] = []

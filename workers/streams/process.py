@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import gc
 import select
+import time
 from itertools import chain
 from pathlib import Path
 
@@ -153,7 +154,7 @@ class StreamTransportProcess:
         certs_checked_at = bans_checked_at = loop.now
         events: list[int] = []
         while True:
-            other_fds = loop.run_iteration(events)
+            other_fds = loop.run_iteration(events, time.monotonic())
             if loop.now - heartbeat_at >= HEARTBEAT_INTERVAL_S:
                 heartbeat_at = loop.now
                 process_context.heartbeat()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import socket
 from collections.abc import Iterator
@@ -108,7 +109,10 @@ class Workers:
 
 
 class Harness:
-    """A streams event loop that listens on one address and is stepped manually."""
+    """A streams event loop that listens on one address and is stepped manually.
+
+    Its clock, `now`, advances only when a test sets it, so a slow machine fires no timers.
+    """
 
     def __init__(
         self,
@@ -152,11 +156,12 @@ class Harness:
             self.log,
         )
         self.events: list[int] = []
+        self.now = float(math.ceil(self.loop.now))  # sums of whole seconds are exact
 
     def run_iterations(self, count: int = 4) -> None:
         """Run `count` iterations of the event loop."""
         for _ in range(count):
-            self.loop.run_iteration(self.events)
+            self.loop.run_iteration(self.events, self.now)
             self.events = wait_epoll(self.loop.epoll_fd, 0.01)
 
     def connect(self) -> socket.socket:

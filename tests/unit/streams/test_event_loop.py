@@ -74,11 +74,11 @@ def test_concurrent_connections_are_served_in_one_iteration() -> None:
             phone.sendall(REQUEST % (number, number))
         for connection in server.loop.connections.values():
             assert is_readable(connection.fd, 5_000)
-        server.loop.run_iteration(wait_epoll(server.loop.epoll_fd, 5.0))
+        server.loop.run_iteration(wait_epoll(server.loop.epoll_fd, 5.0), server.now)
         server.mailbox.put(bytes(8))
         for source, data in server.workers.messages:
             server.send(from_ring(source), data)
-        server.loop.run_iteration([])
+        server.loop.run_iteration([], server.now)
         assert [phone.recv(4096) for phone in phones] == [REQUEST % (n, n) for n in range(3)]
 
 
@@ -202,7 +202,7 @@ def test_outgoing_connection_is_reused() -> None:
         )
 
 
-def test_refused_connection_is_reported_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_connection_is_reported_at_once() -> None:
     with socket.create_server(("127.0.0.1", 0)) as closed_listener:
         port = closed_listener.getsockname()[1]
     with harness() as server:
@@ -221,8 +221,7 @@ def test_refused_connection_is_reported_at_once(monkeypatch: pytest.MonkeyPatch)
         assert warning[0] == "connection failed"
         assert warning[1]["to"] == b"127.0.0.1:%d" % port
         assert warning[1]["reason"] == "connection attempt failed"
-        now = time.monotonic() + 300  # and again if it persists
-        monkeypatch.setattr(time, "monotonic", lambda: now)
+        server.now += 300  # and again if it persists
         server.send(
             address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (3, 3)
         )
@@ -262,7 +261,7 @@ def test_socket_setup_failure_is_logged_once_per_reason() -> None:
 
 
 @pytest.mark.parametrize("handshakes", [1, 9])
-def test_outgoing_connect_times_out_after_four_seconds(handshakes, monkeypatch) -> None:
+def test_outgoing_connect_times_out_after_four_seconds(handshakes) -> None:
     """The failure is logged even if the attempt had to give up its handshake slot."""
     with harness(handshakes=handshakes) as server, socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
@@ -272,7 +271,6 @@ def test_outgoing_connect_times_out_after_four_seconds(handshakes, monkeypatch) 
             server.send(to, REQUEST % (1, 1))
             server.run_iterations(1)
             started_at, left = server.loop.now, []
-            monkeypatch.setattr(time, "monotonic", lambda: started_at + 1)
             server.run_iterations(1)
             for seconds in (3.5, 4.5):
                 server.loop.timers.fire_due(started_at + seconds)
@@ -357,12 +355,12 @@ def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
         source, body = from_ring(server.workers.messages[0][0]), bytes(50_000)
         for _ in range(200):
             server.send(source, (RESPONSE % (1, 1)).replace(b": 0\r\n", b": 50000\r\n") + body)
-            server.loop.run_iteration([])
+            server.loop.run_iteration([], server.now)
         (connection,) = server.loop.connections.values()
         queued_count, has_ended, waiting = 0, False, len(connection.bytes_awaiting_writable_socket)
         while len(connection.bytes_awaiting_writable_socket) == waiting:
             queued_count += len(phone.recv(1 << 16))
-            server.loop.run_iteration(wait_epoll(server.loop.epoll_fd, 0.0))
+            server.loop.run_iteration(wait_epoll(server.loop.epoll_fd, 0.0), server.now)
         assert connection.bytes_awaiting_writable_socket
         phone.shutdown(socket.SHUT_WR)
         server.run_iterations()
@@ -400,7 +398,7 @@ def test_proxy_protocol_header_sets_the_source_address() -> None:
 def test_data_after_the_proxy_header_is_handled_in_the_same_iteration() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server, server.connect() as balancer:
         balancer.sendall(b"PROXY UNKNOWN\r\n\r\n\r\n")
-        server.loop.run_iteration(wait_epoll(server.loop.epoll_fd, 5.0))
+        server.loop.run_iteration(wait_epoll(server.loop.epoll_fd, 5.0), server.now)
         assert balancer.recv(9) == b"\r\n"
 
 
@@ -542,18 +540,17 @@ IDLE_CASES: dict[str, tuple[tuple[bytes, ...], int]] = {
 }
 
 
-def test_idle_timeout_is_configurable(monkeypatch: pytest.MonkeyPatch) -> None:
-    started_at = float(int(time.monotonic()))
-    monkeypatch.setattr(time, "monotonic", lambda: started_at)
+def test_idle_timeout_is_configurable() -> None:
     with harness(idle_seconds=300) as server, server.connect() as phone:
         (connection,) = server.loop.connections.values()
         phone.sendall(REQUEST % (1, 1))
         server.run_iterations(2)
         server.send(from_ring(connection.peer_address), RESPONSE % (1, 1))
         server.run_iterations(2)
+        started_at = server.now
         for later in range(0, 320, 20):
             assert connection.state != STATE_CLOSED
-            monkeypatch.setattr(time, "monotonic", lambda later=later: started_at + later)
+            server.now = started_at + later
             server.run_iterations(1)
         assert connection.state == STATE_CLOSED
 
@@ -589,11 +586,9 @@ def test_loop_with_pending_work_does_not_sleep(work: str) -> None:
         late.cancel(), caller.close()
 
 
-def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_timeout_depends_on_the_connection_state() -> None:
     """Connections are checked every twenty seconds."""
-    started_at = float(int(time.monotonic()))  # sums of whole seconds are exact
     phones, left, closed = {}, {}, {}
-    monkeypatch.setattr(time, "monotonic", lambda: started_at)
     with harness() as server, ExitStack() as stack:
         for name, (messages, _) in IDLE_CASES.items():
             phones[name] = stack.enter_context(server.connect())
@@ -606,8 +601,9 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
                 server.run_iterations(2)
         server.flows.mark_flow_as_used_by_registration(left["a registration"].peer_address.flow)
         phones["a call that rings, and no more"].shutdown(socket.SHUT_WR)
+        started_at = server.now
         for later in range(0, 700, 20):
-            monkeypatch.setattr(time, "monotonic", lambda later=later: started_at + later)
+            server.now = started_at + later
             if later == 100:
                 phones["more after 100 seconds"].sendall(b"\r\n\r\n")
                 server.run_iterations(1)
@@ -633,7 +629,7 @@ def test_operator_close_does_not_affect_the_next_connection_in_the_slot() -> Non
 
 
 @pytest.mark.parametrize("ends", [False, True])
-def test_each_message_must_arrive_within_four_seconds(ends: bool, monkeypatch) -> None:
+def test_each_message_must_arrive_within_four_seconds(ends: bool) -> None:
     first, second = REQUEST % (1, 1), REQUEST % (2, 2)
     pieces = {
         0: first[:50],
@@ -646,8 +642,8 @@ def test_each_message_must_arrive_within_four_seconds(ends: bool, monkeypatch) -
         started_at, left = server.loop.now, []
         for seconds, piece in pieces.items():
             phone.sendall(piece)
-            monkeypatch.setattr(time, "monotonic", lambda seconds=seconds: started_at + seconds)
-            server.events = server.loop.wait_for_events(0.01)  # does not sleep if a timer is due
+            server.now = started_at + seconds
+            server.events = wait_epoll(server.loop.epoll_fd, 0.01)
             server.run_iterations()
             left.append(len(server.loop.connections))
         assert left == [1, 1, 1, 1, ends]
@@ -690,7 +686,7 @@ def test_reset_connection_is_closed_without_waiting_for_responses(notices: str) 
                 b"the rest",
                 [select.EPOLLOUT << 32 | connection.fd],
             )
-        server.loop.run_iteration(events)
+        server.loop.run_iteration(events, server.now)
         assert not server.loop.connections
         assert server.workers.unsent == [REQUEST % (2, 2)] * (notices == "writing")
 
@@ -767,13 +763,12 @@ def test_messages_go_to_the_worker_that_owns_the_call_and_wake_it() -> None:
 def test_tick_returns_descriptors_that_it_does_not_own() -> None:
     with harness() as server:
         events = [select.EPOLLIN << 32 | fd for fd in (server.loop.wake_fd, 70_000)]
-        assert server.loop.run_iteration(events) == [70_000]
+        assert server.loop.run_iteration(events, server.now) == [70_000]
 
 
-def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> None:
+def test_silent_connections_yield_to_waiting_ones_oldest_first() -> None:
     """Two handshakes run at a time, and two more connections may stay silent."""
-    clock, limits = [time.monotonic()], {"handshakes": 2, "connections": 20}
-    monkeypatch.setattr(time, "monotonic", lambda: clock[0])
+    limits = {"handshakes": 2, "connections": 20}
     with harness(proxies=("127.0.0.0/8",), **limits) as server, ExitStack() as stack:
         server_address = ("127.0.0.1", server.port)
         callers = [stack.enter_context(socket.create_connection(server_address)) for _ in range(6)]
@@ -787,7 +782,7 @@ def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> N
             if iteration == 1:
                 callers[0].sendall(b"PROXY UNKNOWN\r\n")
                 server.run_iterations(2)
-            clock[0] += 0.06
+            server.now += 0.06
         assert results == [[0, 1], [0, 1, 2, 3], [0, 2, 3, 4, 5], [0, 4, 5]]
 
 
@@ -818,7 +813,7 @@ def test_request_is_returned_unsent_when_out_of_descriptors() -> None:
         )
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
         try:
-            server.loop.run_iteration([])
+            server.loop.run_iteration([], server.now)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
         assert server.workers.unsent == [REQUEST % (1, 1)]

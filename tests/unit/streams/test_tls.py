@@ -299,9 +299,12 @@ def test_silent_connections_do_not_block_handshakes(settings: TlsSettings) -> No
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
         deadline = time.monotonic() + 30  # the kernel defers silent connections for a second
         while len(server.loop.stalled_handshakes) < 10 and time.monotonic() < deadline:
+            server.now += 0.01
             server.run_iterations(1)
             assert server.loop.connection_limiter.pending_handshake_count <= 2
-        server.run_iterations(20)
+        for _ in range(20):
+            server.now += 0.01
+            server.run_iterations(1)
         # a tenth of the limit; the others are closed
         assert len(server.loop.stalled_handshakes) == 10
         with call(server, client()) as phone:

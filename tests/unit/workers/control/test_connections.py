@@ -6,7 +6,6 @@ import asyncio
 import os
 import resource
 import socket
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -546,7 +545,7 @@ def test_overlong_line_is_rejected_immediately(text):
     asyncio.run(scenario())
 
 
-def test_connections_of_banned_source_are_closed(context, monkeypatch):
+def test_connections_of_banned_source_are_closed(context):
     """New connections are admitted with the settings of the last reload."""
     sources = FloodSourceTable.create(
         None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
@@ -570,8 +569,7 @@ def test_connections_of_banned_source_are_closed(context, monkeypatch):
         assert len(server.loop.connections) == 1
         with server.connect() as new_client:
             assert new_client.recv(9) == b""
-        later = server.loop.now + 9.5
-        monkeypatch.setattr(time, "monotonic", lambda: later)
+        server.now += 9.5
         server.run_iterations(1)
         process.enforce_bans()
         assert server.loop.connection_limiter.banned_sources == frozenset(), "the ban has expired"

@@ -208,7 +208,7 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
 
 
 def test_bans_are_checked_each_second_and_certificates_each_minute(context, monkeypatch):
-    def tick(events: list[int]) -> list[int]:
+    def tick(events: list[int], now: float) -> list[int]:
         loop.now += 0.5
         return [context.stop_fd] * (loop.now > 1_130)
 
