@@ -29,6 +29,8 @@ OPTIONS_PING_FLAGS = layout.FLAG_OPTIONS_PING_CALLER | layout.FLAG_OPTIONS_PING_
 REINVITE_PING_FLAGS = layout.FLAG_REINVITE_PING_CALLER | layout.FLAG_REINVITE_PING_CALLEE
 # these flags may require us to send a re-INVITE
 FLAGS_NEEDING_STORED_SDP = REINVITE_PING_FLAGS | layout.FLAG_HAS_SESSION_TIMER
+# these flags make us end the call if a party stops responding
+KEEPALIVE_FLAGS = OPTIONS_PING_FLAGS | REINVITE_PING_FLAGS | layout.FLAG_HAS_SESSION_TIMER
 # Flags that require a check of the dialog before its lifetime expires.
 FLAGS_NEEDING_CHECK_BEFORE_EXPIRY = (
     OPTIONS_PING_FLAGS

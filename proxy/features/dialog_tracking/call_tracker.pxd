@@ -43,7 +43,7 @@ cdef int FROM, TO, LEG_FLAG_CALLEE_IS_EXTERNAL
 cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
 cdef int FLAG_CALLER_AUTHENTICATED, FLAG_CALLER_ANONYMOUS
 cdef int _BRIDGE_RESULT_FORWARD_NORMALLY, FLAG_HAS_BRIDGE_STATE, LEG_FLAG_STORE_SDP
-cdef unsigned int FLAG_STORE_CALLER_SDP, FLAGS_NEEDING_STORED_SDP
+cdef unsigned int FLAG_STORE_CALLER_SDP, FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 cdef bytes EMPTY_BYTES
 
 
@@ -52,6 +52,7 @@ cdef class CallTracker(DialogObserver):
     cdef readonly DialogTracker dialog_tracker
     cdef GatewayAndTrustedAddresses toll_fraud_protected_addresses
     cdef public object bridged_calls, call_setup_takeover
+    cdef object _pending_byes
     cdef public unsigned int pid
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
     cdef on_initial_invite(self, object request)

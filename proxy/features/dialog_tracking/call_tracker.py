@@ -21,7 +21,7 @@ from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import original_via_branch_of_spiral
 from proxy.core.privacy import asks_for_identity_privacy, has_privacy_header, is_anonymous_uri
 from proxy.core.reject_reasons import record_branch_failure
-from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP
+from proxy.dialog.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
 from proxy.dialog.decoded import DialogRecord, decode_dialog_record
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import extract_user_at_host
@@ -49,6 +49,7 @@ from proxy.dialog.record import (
     format_dialog_id,
     replace_dialog_field,
 )
+from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
@@ -146,6 +147,7 @@ class CallTracker(DialogObserver):
         # the `CallSetupFailover`, if this worker resumes calls in setup
         self.call_setup_takeover: Any = None
         self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
+        self._pending_byes = RecentlySeenMessages()  # see `has_pending_bye`
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -302,6 +304,8 @@ class CallTracker(DialogObserver):
         if method == "BYE":
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
+            if get_u32(dialog.encoded_record, FLAGS_OFFSET) & KEEPALIVE_FLAGS:
+                self._pending_byes.add((dialog.key, b"BYE"), self.worker.now)
         elif (
             method in _SUBSCRIPTION_METHODS
             or dialog.is_live
@@ -569,8 +573,18 @@ class CallTracker(DialogObserver):
                 dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq
             )
 
+    def has_pending_bye(self, dialog: Dialog) -> bool:
+        """Return True if a party's BYE has been forwarded and has no final response yet.
+
+        This is tracked only for calls with keepalive pings or a session timer. If those fail
+        meanwhile, the BYE must still determine the call's end time and reason.
+        """
+        return self._pending_byes.contains((dialog.key, b"BYE"), self.worker.now)
+
     def on_bye_response(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Handle a BYE's final response, and end the other leg if the call is bridged."""
+        if status >= 200 and get_u32(dialog.encoded_record, FLAGS_OFFSET) & KEEPALIVE_FLAGS:
+            self._pending_byes.discard((dialog.key, b"BYE"))
         if (
             dialog.on_bye_response(cseq, status)
             and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE

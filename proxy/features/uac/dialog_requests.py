@@ -151,6 +151,8 @@ class InDialogSender:
         )
         if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
+        if is_unresponsive and self.worker.features[CallTracker].has_pending_bye(dialog):
+            return
         if reason or (record.bridge_state and self._has_bridged_call_ended(dialog)):
             self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
         elif record.transfer_state or is_parked_call_check_due(record, self.worker.wall):
@@ -432,6 +434,7 @@ class InDialogSender:
             dialog is None
             or not dialog.is_live
             or not is_party_still_in_call(dialog.record(), to_caller)
+            or self.worker.features[CallTracker].has_pending_bye(dialog)
         ):
             return
         store = self.tracker.store

@@ -187,6 +187,29 @@ def test_call_end_time_is_that_of_bye_not_its_response(flow: Flow) -> None:
     assert record.ended_ms == record.answered_ms > 0
 
 
+@pytest.mark.parametrize("ping_failure", ["reply alice 481 OPTIONS", "reply bob 408 OPTIONS"])
+@pytest.mark.parametrize("steps", [["sweep", "bye alice"], ["bye alice", "sweep"]])
+def test_bye_that_crosses_a_ping_determines_the_end(flow: Flow, steps, ping_failure) -> None:
+    flow.run(["wait 30", *steps, "wait 2", ping_failure, "reply bob 200 BYE"])
+    (record,) = records(flow.world.dialog_table)
+    assert record.end_reason == EndReason.DOWNSTREAM_BYE
+    assert record.ended_ms - record.answered_ms == 30_000
+    received = [(message.method, message.status) for message in flow.phones["alice"].received]
+    assert [status for method, status in received if method == "BYE"] == [200]
+
+
+def test_call_to_dead_callee_ends_at_callers_bye_not_at_ping_timeout(flow: Flow) -> None:
+    flow.run(["wait 30", "sweep", "reply alice 200 OPTIONS", "wait 5", "bye alice", "wait 40"])
+    (record,) = records(flow.world.dialog_table)
+    assert record.ended_ms - record.answered_ms == 35_000
+    assert record.end_reason == EndReason.DOWNSTREAM_BYE
+
+
+def test_failed_ping_ends_call_after_a_rejected_bye(flow: Flow) -> None:
+    flow.run(["wait 30", "sweep", "bye alice", "reply bob 500 BYE", "reply alice 481 OPTIONS"])
+    assert records(flow.world.dialog_table)[0].end_reason == EndReason.PING_TIMEOUT
+
+
 @pytest.mark.parametrize("before", [[], ["crash"]])
 @pytest.mark.parametrize(("side", "other"), [("alice", "bob"), ("bob", "alice")])
 def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, other, before):
