@@ -118,6 +118,20 @@ def test_functions_are_short():
     check_ratchet(f"functions over {LINES_OF_A_FUNCTION} lines", found, LONG_FUNCTIONS)
 
 
+def test_documented_arguments_exist():
+    """This also catches an entry whose continuation line is not indented."""
+    unknown = []
+    for path in PYTHON:
+        if "Args:" not in path.read_text(encoding="utf-8"):
+            continue
+        for name, node in functions(path):
+            section = (ast.get_docstring(node) or "").partition("Args:")[2].partition("\n\n")[0]
+            documented = set(re.findall(r"\n    \**([^\s:,]+)", section))
+            actual = {each.arg for each in ast.walk(node.args) if isinstance(each, ast.arg)}
+            unknown += [f"{named(path)}::{name}: {word}" for word in documented - actual]
+    assert not unknown
+
+
 def test_every_test_directory_is_a_package():
     """pytest needs packages to tell same-named test files apart, or it collects nothing."""
     directories = {path.parent for path in PYTHON if path.name.startswith("test_")}

@@ -389,9 +389,9 @@ def mark_party_as_having_left(
         record: The call's dialog record.
         leaving_party: The party, caller or callee, that has left this call.
         bridged_call: The party that has left the other call, or None if there is no call to bridge
-        to. bridged_dialog_id: The ID under which CDRs name the other call. Without `bridged_call`,
-        it is
-            the ID of the call that this one was last bridged to.
+            to.
+        bridged_dialog_id: The ID under which CDRs name the other call. Without `bridged_call`, it
+            is the ID of the call that this one was last bridged to.
         transfer_call_key: If this call takes part in a transfer, the key of the dialog in which
             that transfer was requested.
     """

@@ -68,7 +68,7 @@ class FlowTable:
         Args:
             process_index: The index of the streams process, which handles these connections.
             initial_flow_serial: An arbitrary start value for the serial number that makes each flow
-            ID unique.
+                ID unique.
         """
         arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + _MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
         layout.write_file_header(

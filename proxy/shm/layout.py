@@ -208,9 +208,11 @@ def write_file_header(
         arena: The mapped file.
         file_type: The type of the file, such as b"location".
         layout_version: A description of the file format. Its hash is stored to detect a format
-        change. geometry: The counts, sizes and offsets that a reader needs to find the file's
-        parts. seed: The seed for hashing keys. boot_id: The machine's current boot ID. created_at:
-        The creation time.
+            change.
+        geometry: The counts, sizes and offsets that a reader needs to find the file's parts.
+        seed: The seed for hashing keys.
+        boot_id: The machine's current boot ID.
+        created_at: The creation time.
     """
     arena.put_u32(8, _HEADER_VERSION)
     arena.put(_FILE_KIND_OFFSET, file_type.ljust(16, b"\0"))

@@ -151,8 +151,7 @@ class DialogProfileTable:
                 unlimited.
             now: The current time in Unix seconds.
             check_for_duplicate: Set this if the dialog may have been added before, so that it is
-            not
-                counted twice.
+                not counted twice.
         """
         hash32 = self.hash_profile_key(key)
         stripe_offset = self._lock_stripe(hash32)

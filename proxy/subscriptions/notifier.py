@@ -89,7 +89,7 @@ class Notifier:
             ARCHITECTURE.md).
         send: Passes a NOTIFY to a worker.
         probe_call: Asks a worker to check whether a call is still up.
-        cutoffs: Returns the expiry cutoffs for subscription records.
+        expiry_cutoffs: Returns the expiry cutoffs for subscription records.
         shows_callers: Whether BLF notifications include the remote party.
         is_connected: Returns False if a contact depends on a connection that has closed.
     """

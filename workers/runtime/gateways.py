@@ -328,7 +328,7 @@ def build_router_from_dr_rules(
             routing group.
         gateway_set: The gateways of the `dr_gateways` table.
         gateway_state_table: The shared-memory table that records which gateways and carriers are
-        disabled.
+            disabled.
     """
     carriers = {name: Carrier(*item) for name, item in table_data["carriers"].items()}
     now, rows = int(time.time()), {}

@@ -28,8 +28,7 @@ def apply_stir_settings(
     Args:
         origid_key: The key for deriving the `origid` of each signed call.
         start_certificate_download: A function that starts the download of a certificate URL. Policy
-        tests pass a
-            fake; by default, the server's HTTP client process does the download.
+            tests pass a fake; by default, the server's HTTP client process does the download.
     """
     if settings.key is None and settings.authorities is None:
         worker.features[StirShaken] = None

@@ -81,8 +81,7 @@ def apply_config(
     Args:
         directory: Where the files of the shared-memory tables are created.
         fake_http_responses: The responses of the fake HTTP servers, by URL. If push is configured,
-        a 200 response
-            for push notifications is added.
+            a 200 response for push notifications is added.
     """
     worker = fake_worker.worker
     apply_worker_limits(config, worker)

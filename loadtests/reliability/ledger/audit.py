@@ -65,8 +65,7 @@ def audit_traffic(
         traffic: The calls, with what their parties observed.
         cdr_files: The CDR files of all nodes.
         had_replication_outage: Tells whether a call changed just before its node was cut off.
-        Nothing is
-            promised for such a call.
+            Nothing is promised for such a call.
         was_in_split_brain: Tells whether both nodes handled a call while they were disconnected.
             Such a call may fail, but it must have one CDR. Its duration may start at a
             retransmitted 2xx.

@@ -88,8 +88,7 @@ def roll_back_request_changes(
     Args:
         forwarding_state: The request's forwarding state, which holds the policy's changes.
         received_request: The request as it arrived. ValueError is raised if `checkpoint` is from
-        another
-            request.
+            another request.
         checkpoint: The result of `checkpoint_request_changes`.
         target: If given, this one target keeps the undone header changes. From, To and the body are
             then not restored, because they cannot differ between targets.

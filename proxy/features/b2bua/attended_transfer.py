@@ -114,7 +114,8 @@ def ask_transfer_target_for_sdp_offer(
     Args:
         dialog_key: The key of the dialog in which the transfer was requested.
         transferee_sdp: The transferee's SDP, which is offered if the target makes no usable offer
-        itself. asserted_identity_line: The P-Asserted-Identity line for the re-INVITE, or empty.
+            itself.
+        asserted_identity_line: The P-Asserted-Identity line for the re-INVITE, or empty.
     """
     target_call = bridged_calls.load_dialog(transfer_state.target_call_key)
 

@@ -250,8 +250,7 @@ def make_server_initiated_transfer(
         command: Identifies what has started the transfer; stored as
             `TransferState.control_command`.
         transferee_from_header: The name and URI under which the target sees the transferee, if they
-        are to
-            be overridden.
+            are to be overridden.
     """
     call_id = transferor.dialog_key.split(b"\0")[0]
     lines = [

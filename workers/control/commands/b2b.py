@@ -305,8 +305,8 @@ def create_click_to_dial_dialog(
     Args:
         variables: The dialog variables to set.
         tokens: Two random strings, which identify the call to `first_party` and the call to
-        `second_party`. renegotiate: If True, the SDP offer comes from `first_party`, and
-        `second_party` answers it.
+            `second_party`.
+        renegotiate: If True, the SDP offer comes from `first_party`, and `second_party` answers it.
     """
     invite = _build_first_invite(first_party, second_party, tokens[0])
     dialog = tracker.create(parse(invite), b"", layout.FLAG_HAS_BRIDGE_STATE)
