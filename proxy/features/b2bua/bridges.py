@@ -223,6 +223,7 @@ class BridgeManager(BridgedCalls):
             return 200
         elif transfer_state is not None:
             self.get_or_create_transfer(dialog.key).end_music_on_hold()
+            self._complete_interrupted_transfer(dialog)
         is_bridged_or_parked = read_bridge_state(
             dialog.encoded_record
         ) is not None or has_local_callee(dialog)
@@ -679,7 +680,17 @@ class BridgeManager(BridgedCalls):
     def on_call_ended(self, dialog: Dialog, reason: EndReason) -> None:
         """After the server ended a call, cancel its transfer and end its other leg."""
         self.get_or_create_transfer(dialog.key).cancel()
+        self._complete_interrupted_transfer(dialog)
         self.end_other_leg(dialog, reason)
+
+    def _complete_interrupted_transfer(self, dialog: Dialog) -> None:
+        """Send the final NOTIFY and BYE to the transferor if a worker crashed right after bridging.
+
+        Call this when the call ends, because the timekeeper resumes transfers only in live calls.
+        """
+        state = read_transfer_state(dialog.encoded_record)
+        if state and state.step == STEP_CALLS_BRIDGED and dialog.key not in self.transfers:
+            self.continue_transfer_or_parking(dialog)
 
 
 def _should_call_transferor_back_after_bye(dialog: Dialog, transfer_state: TransferState) -> bool:

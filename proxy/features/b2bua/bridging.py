@@ -15,6 +15,7 @@ from proxy.dialog.bridge import (
     last_received_cseq,
     last_sent_cseq,
     mark_party_as_having_left,
+    read_bridge_state,
     store_transfer_state,
 )
 from proxy.dialog.deadlines import next_dialog_timer_deadline
@@ -39,6 +40,22 @@ class _CallToBridge(NamedTuple):
     transferor_endpoint: CallPartyReference
     cdr_call_id: bytes
     flags_to_copy_to_other_call: int
+
+
+def can_complete_bridging(transferee_call: Dialog, target_call: Dialog) -> bool:
+    """Return True if both calls are live, or if a worker linked them just before it crashed.
+
+    Once they are linked, the transferee cannot return to the transferor. The transfer has then
+    succeeded, even if a party has hung up since.
+    """
+    are_live = transferee_call.is_live and target_call.is_live
+    return are_live or _is_linked_to(transferee_call, target_call)
+
+
+def _is_linked_to(call: Dialog, other_call: Dialog) -> bool:
+    """Return True if the dialog record of `call` names `other_call` as its bridged call."""
+    bridge = read_bridge_state(call.encoded_record)
+    return bridge is not None and bridge.bridged_dialog_key == other_call.key
 
 
 def mark_transferee_and_target_as_bridged(
@@ -70,16 +87,17 @@ def mark_transferee_and_target_as_bridged(
         transferee.opposite_party, transferee_call.record().unique_dialog_id.encode(), flags
     )
     link = partial(_store_bridge_partner, transfer)
-    target_call.modify_record(
-        partial(link, call_party=replaced_end, partner=transferee_leg, cseq_pairs=cseqs[::-1])
-    )
-    if state.is_attended:
-        target_call.modify_record(partial(_finish_consultation_transfer, transfer_state=state))
-    if transferee.dialog_key != transfer.dialog_key:
-        other_end = transferee.opposite_party
-        transferee_call.modify_record(
-            partial(link, call_party=other_end, partner=target_leg, cseq_pairs=cseqs)
+    if not _is_linked_to(transferee_call, target_call):
+        target_call.modify_record(
+            partial(link, call_party=replaced_end, partner=transferee_leg, cseq_pairs=cseqs[::-1])
         )
+        if state.is_attended:
+            target_call.modify_record(partial(_finish_consultation_transfer, transfer_state=state))
+        if transferee.dialog_key != transfer.dialog_key:
+            other_end = transferee.opposite_party
+            transferee_call.modify_record(
+                partial(link, call_party=other_end, partner=target_leg, cseq_pairs=cseqs)
+            )
 
     def mark_bridged(record: DialogRecord, state: TransferState) -> bool:
         if not apply_transfer_event(state, TransferEvent.LEGS_BRIDGED):

@@ -337,8 +337,7 @@ class MusicOnHold(TimerOwner):
             or not request.response_lacks_offer
             or not self._offer_sdp_to_transferor()
         ):
-            self.transfer.close()
-            self.bridged_calls.end_call(self.transfer.dialog_key, EndReason.UPSTREAM_BYE)
+            self.transfer.close(EndReason.UPSTREAM_BYE)
 
     def _offer_sdp_to_transferor(self) -> bool:
         """Send the transferor a re-INVITE with the transferee's SDP, after a failed transfer.

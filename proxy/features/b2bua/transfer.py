@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import (
     STEP_AWAITING_TARGET_OFFER,
+    STEP_BRIDGING_CALLS,
     STEP_CALLING_TARGET,
     STEP_CALLS_BRIDGED,
     STEP_REINVITING_TARGET,
@@ -41,7 +42,7 @@ from proxy.dialog.layout import (
     FLAG_END_REQUESTED,
 )
 from proxy.dialog.record import dialog_key
-from proxy.dialog.states import DialogState
+from proxy.dialog.states import DialogState, EndReason
 from proxy.features.b2bua.attended_transfer import (
     ask_transfer_target_for_sdp_offer,
     copy_sdp_with_streams_inactive,
@@ -49,7 +50,10 @@ from proxy.features.b2bua.attended_transfer import (
 )
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
-from proxy.features.b2bua.bridging import mark_transferee_and_target_as_bridged
+from proxy.features.b2bua.bridging import (
+    can_complete_bridging,
+    mark_transferee_and_target_as_bridged,
+)
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.local_leg import release_parking_slot
@@ -77,7 +81,11 @@ from proxy.features.b2bua.transferor import (
 )
 from proxy.features.dialog_tracking.setup_state import remove_pending_invite_state
 from proxy.features.media.music_on_hold import stop_music
-from proxy.features.uac.dialog_requests import OneShotCallback, mark_bye_as_completed
+from proxy.features.uac.dialog_requests import (
+    OneShotCallback,
+    mark_bye_as_completed,
+    mark_byes_pending,
+)
 from proxy.limits.counters import CALL_TRANSFERS_COMPLETED, CALL_TRANSFERS_FAILED
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
@@ -482,7 +490,7 @@ class Transfer(TransferorDialog):
         if (
             target_call is None
             or transferee_call is None
-            or not (target_call.is_live and transferee_call.is_live)
+            or not can_complete_bridging(transferee_call, target_call)
         ):
             self.target_to_tag = state.target_call_callee_tag
             self.abort_after_target_answered(b"487 Request Terminated")
@@ -531,10 +539,7 @@ class Transfer(TransferorDialog):
                         mark_leg_ended, tag=transfer_state.callee_tag, now_ms=self.worker.wall_ms
                     )
                 )
-            self.close()
-            self.in_dialog_sender.end_call(
-                dialog, bye_end_reason(bool(transfer_state.transferor_is_caller))
-            )
+            self.close(bye_end_reason(bool(transfer_state.transferor_is_caller)))
             return
         parking_state = read_parking_state(dialog.encoded_record)
         close_once = OneShotCallback(self.close)
@@ -666,11 +671,7 @@ class Transfer(TransferorDialog):
             return True
 
         self.update_stored_state(record_departure)
-        self.close()
-        if abandoned:
-            self.bridged_calls.end_call(
-                self.dialog_key, bye_end_reason(bool(abandoned[0].transferor_is_caller))
-            )
+        self.close(bye_end_reason(bool(abandoned[0].transferor_is_caller)) if abandoned else None)
 
     # -- hang-ups ---------------------------------------------------------------------------------
 
@@ -683,9 +684,13 @@ class Transfer(TransferorDialog):
         if transfer_state is not None and transfer_state.is_attended:
             if transfer_state.step in (STEP_AWAITING_TARGET_OFFER, STEP_REINVITING_TRANSFEREE):
                 self.abort_after_target_answered(b"487 Request Terminated")
+            elif transfer_state.step == STEP_BRIDGING_CALLS:  # too late to restore that call
+                reason = bye_end_reason(not transfer_state.target_is_caller)
+                self.bridged_calls.end_call(transfer_state.target_call_key, reason)
         elif transfer_state is not None and transfer_state.step in (
             STEP_REINVITING_TRANSFEREE,
             STEP_REINVITING_TARGET,
+            STEP_BRIDGING_CALLS,
         ):
             # too late for a CANCEL
             self._hang_up_target(transfer_state, transfer_state.target_call_callee_tag)
@@ -715,8 +720,12 @@ class Transfer(TransferorDialog):
             )
             self.music_on_hold.refresh_session(transfer_state, text)
 
-    def close(self) -> None:
-        """End the transfer: remove its state from the dialog record and stop running it."""
+    def close(self, end_reason: EndReason | None = None) -> None:
+        """End the transfer: remove its state from the dialog record and stop running it.
+
+        With `end_reason`, the dialog ends too. One write records both, because after a crash
+        between two writes nothing would end the dialog.
+        """
 
         def edit(record: DialogRecord) -> bool:
             transfer_state = TransferState.decode(record.transfer_state)
@@ -732,13 +741,18 @@ class Transfer(TransferorDialog):
                 self.worker.wall,
                 self.in_dialog_sender.timer_settings,
             )
-            return self.bridged_calls.store_transfer_and_update_timers(record, None)
+            self.bridged_calls.store_transfer_and_update_timers(record, None)
+            if end_reason is not None:
+                mark_byes_pending(record, end_reason, self.worker.wall)
+            return True
 
         self.end_music_on_hold()
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and transfer_state is not None:
             dialog.modify_record(edit)
         self.remove_from_running_transfers()
+        if end_reason is not None:
+            self.bridged_calls.end_call(self.dialog_key, end_reason)
 
     def add_to_running_transfers(self) -> None:
         """Register the transfer as running on this worker."""
