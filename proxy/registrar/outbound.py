@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
+import cython
+
 from proxy.errors import BadMessage
 from proxy.registrar.registration import contact_reg_id
 from proxy.sip.header_ids import CONTACT, PATH, REQUIRE, SUPPORTED
-from proxy.sip.headers import parse_contacts, parse_routes, split_commas
+from proxy.sip.headers import parse_contacts, parse_routes
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
+
+if not cython.compiled:
+    from proxy.sip.grammar import equals_ignore_case
 
 _REQUIRE_OUTBOUND_HEADER: Final = b"Require: outbound\r\n"
 
@@ -38,10 +43,14 @@ def build_require_outbound_header(request: Message, accepts_path: bool) -> bytes
 
 def _has_outbound_option_tag(request: Message, header: int) -> bool:
     """Return True if a Supported or Require header has the option tag `outbound`."""
-    for line in request.headers(header):
-        options = line.lower()
-        if b"outbound" in options and b"outbound" in split_commas(options):
-            return True
+    data = request.data
+    index = request.first_header_index(header)
+    while index >= 0:
+        # Search in place first, because most REGISTERs have a Supported header without this tag.
+        for start in range(request.value_start[index], request.value_end[index] - 7):
+            if equals_ignore_case(data, start, start + 8, b"outbound"):
+                return b"outbound" in [option.lower() for option in request.values(header)]
+        index = request.next_header_index(index)
     return False
 
 

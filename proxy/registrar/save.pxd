@@ -20,6 +20,7 @@ from proxy.registrar.tombstones cimport combine_bindings_and_tombstones, make_bi
 from proxy.registrar.fast_refresh cimport RegisterRefreshFastPath
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport ContactValue
+from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 

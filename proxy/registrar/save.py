@@ -49,6 +49,7 @@ from proxy.versions.hlc import HybridClock
 if not cython.compiled:
     from proxy.registrar.fast_refresh_pure import RegisterRefreshFastPath
     from proxy.shm.little_endian import get_u32
+    from proxy.sip.grammar import contains_text
 
 MAX_COMMIT_ATTEMPTS = 8  # commit conflicts in a row before replying 503
 _REG_ID_PARAM = b";reg-id="  # in a Contact line of the response, if that binding is a flow
@@ -331,7 +332,7 @@ def _may_use_outbound(request: Message, contact_headers: bytes) -> bool:
     """
     if not request.has(SUPPORTED) and not request.has(REQUIRE):
         return False
-    return _REG_ID_PARAM in contact_headers
+    return contains_text(contact_headers, _REG_ID_PARAM)
 
 
 def _highest_version(stored_bindings: list[Binding]) -> int:
