@@ -12,6 +12,7 @@ KAMAILIO = "#!KAMAILIO\n"
 OFFER = "rtpengine_offer()"
 REJECT = '{ send_reply(503, "No"); exit; }'
 STRIP_ALL = '$var(f) = "codec-strip-all codec-transcode-PCMA"'
+NAT_LOOKUP = 'fix_nated_contact(); lookup("location"); '
 PASSWORD = 'pv_www_authenticate("$fd", "secret", "0")'
 PROXY_PASSWORD = PASSWORD.replace("www", "proxy")
 CHALLENGE = '{ auth_challenge("$fd", "0"); exit; }'
@@ -56,12 +57,11 @@ def convert(directory, head, main):
         (KAMAILIO, "if (!isdsturiset()) handle_ruri_alias();", "NAT address", False),
         ("", 'fix_nated_register(); lookup("location"); $rd = $dd;', "NAT address", True),
         ("", 'lookup("location"); $rd = $dd;', "NAT address", False),
-        (
-            "",
-            'fix_nated_contact(); lookup("location"); if ($ru =~ "@192.168") exit;',
-            "private address",
-            True,
-        ),
+        ("", NAT_LOOKUP + 'if ($ru =~ "@192.168") exit;', "private address", True),
+        ("", NAT_LOOKUP + r'if ($rd =~ "^10\.") exit;', "private address", True),
+        ("", NAT_LOOKUP + 'if ($ru =~ "@172[.]16") exit;', "private address", True),
+        (KAMAILIO, NAT_LOOKUP + 'if (is_ip_rfc1918("$rd")) exit;', "private address", True),
+        ("", NAT_LOOKUP + 'if ($rU =~ "^10.*") exit;', "private address", False),
         ('modparam("usrloc", "db_mode", 3)\n', 'lookup("location");', "sql-only mode", True),
         ("", 'rtpproxy_offer("l");', "flag l", True),
         (KAMAILIO, f"if (!{PASSWORD} && !{PASSWORD}) exit;", "continues after a failed", True),

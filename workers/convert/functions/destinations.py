@@ -51,6 +51,7 @@ from workers.convert.script.variable_syntax import ParsedVariable
 from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
 from workers.convert.tables.mappings import SEVERITY_MINOR
 
+_PRIVATE_NETWORK_IN_REGEX: Final = re.compile(r"192\W+168|(?:^|[@^(|])(?:10|172)[\\[]*\.(?![*+])")
 NO_NEW_TARGET_SINCE_RELAY_FACT: Final = "no assignment has named a new target since the last relay"
 SCRIPT_CHECKS_FOR_NEW_TARGET: Final = "a relay checks at run time that it has a new target"
 _NEXT_HOP_FROM_NAT_FACT: Final = "the original may have set $du to a party's address behind NAT"
@@ -279,8 +280,9 @@ def _convert_lookup(scope: TranslationScope, call: FunctionCall) -> PythonExpres
     )
     if scope.script.find_function_calls("fix_nated_register"):
         scope.update_data_flow_facts(_NEXT_HOP_FROM_NAT_FACT)
-    if scope.script.find_function_calls("fix_nated_contact") and any(
-        "192.168" in pattern.replace("\\", "") for pattern in scope.script.patterns
+    if scope.script.find_function_calls("fix_nated_contact") and (
+        any(map(_PRIVATE_NETWORK_IN_REGEX.search, scope.script.patterns))
+        or scope.script.find_function_calls("is_ip_rfc1918")
     ):
         scope.add_report_note("a contact keeps its private address, for which the script tests")
     options = ", limit=1" * is_single + ", any_method=True" * (not is_filtered)

@@ -26,6 +26,7 @@ from workers.convert.output.report import (
 from workers.convert.script.grammar import GlobalSetting
 from workers.convert.script.index import ScriptIndex, ScriptSetting
 from workers.convert.script.reading import NUMBER_BY_BOOLEAN_KEYWORD, normalize_bool_or_hex_setting
+from workers.convert.script.tokens import parse_script_number
 from workers.convert.settings.converters import (
     SETTING_CONVERTER_BY_CONVERSION_KIND,
     DispatcherEntry,
@@ -184,12 +185,13 @@ class SettingsBuilder:
     def _convert_custom_parameter(self, setting: GlobalSetting) -> None:
         """Convert `pstn.gw_ip = "10.0.0.1" desc "..."` into the policy constant PSTN_GW_IP."""
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
-        value = NUMBER_BY_BOOLEAN_KEYWORD.get(value, value)
-        name, text = setting.name.replace(".", "_").upper(), self.script.resolve_defines(value)
-        is_number = re.fullmatch(r"-?\d+", self.script.defines.get(value, value))
-        self.constants_for_route_translation[name] = (
-            str(int(text)) if is_number else quote_python_string(text)
-        )
+        name, token = setting.name.replace(".", "_").upper(), self.script.defines.get(value, value)
+        token = NUMBER_BY_BOOLEAN_KEYWORD.get(token, token)
+        if re.fullmatch(r"-?\d+|0x[\da-fA-F]+", token):
+            constant = str(parse_script_number(token))
+        else:
+            constant = quote_python_string(self.script.resolve_defines(value))
+        self.constants_for_route_translation[name] = constant
         lines = setting.first_line, setting.last_line
         self.report.record_verdict(*lines, VERDICT_CONVERTED, f"routing.py, {name}")
 
