@@ -12,6 +12,7 @@ from typing import Any
 
 from proxy.constants import FIRST_STREAM_LISTENER_ID, LISTENER_ID_FOR_IPC_MESSAGES, TCP
 from proxy.limits import measures
+from proxy.limits.source_keys import TrustedNetworks
 from proxy.shm.flows import FlowTable
 from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.process_table import ProcessTable
@@ -137,7 +138,7 @@ class Harness:
             values.connections,
             values.per_source,
             values.handshakes,
-            lambda source: False,
+            TrustedNetworks(values.proxies).__contains__,
             1 << 20,
             values.unsent_bytes,
             600.0,
