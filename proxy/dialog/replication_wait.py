@@ -37,10 +37,6 @@ class RecentlySeenMessages:
             return None
         return self._first_seen_at_by_key_hash.setdefault(hash(key), now)
 
-    def discard(self, key: tuple[bytes, bytes]) -> None:
-        """Forget a message, if it is known."""
-        self._first_seen_at_by_key_hash.pop(hash(key), None)
-
     def contains(self, key: tuple[bytes, bytes], now: float) -> bool:
         """Return True if a message was added within the last 32 seconds."""
         first_seen = self._first_seen_at_by_key_hash

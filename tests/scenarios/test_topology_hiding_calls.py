@@ -393,7 +393,8 @@ def test_each_leg_has_its_own_session_timer(tmp_path: Path) -> None:
     assert call.flow.phones["alice"].last("UPDATE").headers(SESSION_EXPIRES) == [
         b"1800;refresher=uac"
     ]
-    assert call.run("reply alice 481 UPDATE")[0].startswith("bob <- BYE")
+    call.run("reply alice 481 UPDATE")
+    assert "bob <- BYE" in call.run("wait 1")[0]
 
 
 def test_session_refresh_is_handled_locally(tmp_path: Path) -> None:

@@ -361,7 +361,7 @@ def test_transferor_481_to_refresh_counts_as_hangup(tmp_path: Path, steps: int) 
     flow = start_ringing_transfer(tmp_path, "UPDATE")
     flow.run(["wait 10"])
     expect(flow, ("sweep", "bob <- UPDATE"), *TRANSFER_ANSWER_STEPS[:steps])
-    flow.run(["reply bob 481 UPDATE"])
+    flow.run(["reply bob 481 UPDATE", "wait 1"])
     expect(flow, *TRANSFER_ANSWER_STEPS[steps:], *BRIDGED_STEPS)
 
 

@@ -44,6 +44,7 @@ cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
 cdef int FLAG_CALLER_AUTHENTICATED, FLAG_CALLER_ANONYMOUS
 cdef int _BRIDGE_RESULT_FORWARD_NORMALLY, FLAG_HAS_BRIDGE_STATE, LEG_FLAG_STORE_SDP
 cdef unsigned int FLAG_STORE_CALLER_SDP, FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
+cdef Py_ssize_t _MAX_PENDING_BYES
 cdef bytes EMPTY_BYTES
 
 
@@ -52,7 +53,8 @@ cdef class CallTracker(DialogObserver):
     cdef readonly DialogTracker dialog_tracker
     cdef GatewayAndTrustedAddresses toll_fraud_protected_addresses
     cdef public object bridged_calls, call_setup_takeover
-    cdef object _pending_byes
+    cdef dict _pending_byes
+    cdef _remember_pending_bye(self, Dialog dialog)
     cdef public unsigned int pid
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
     cdef on_initial_invite(self, object request)

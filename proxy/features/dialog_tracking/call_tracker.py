@@ -49,7 +49,6 @@ from proxy.dialog.record import (
     format_dialog_id,
     replace_dialog_field,
 )
-from proxy.dialog.replication_wait import RecentlySeenMessages
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
@@ -121,6 +120,7 @@ STATE_DELETED = int(DialogState.DELETED)
 EMPTY_BYTES = b""
 END_REASON_FAILED = int(EndReason.FAILED)
 END_REASON_CANCELLED = int(EndReason.CANCELLED)
+_MAX_PENDING_BYES = 4_096  # beyond this, the oldest no longer takes precedence over a failed ping
 _SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
 # result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
 _BRIDGE_RESULT_FORWARD_NORMALLY = 1
@@ -147,7 +147,8 @@ class CallTracker(DialogObserver):
         # the `CallSetupFailover`, if this worker resumes calls in setup
         self.call_setup_takeover: Any = None
         self.pid = 0  # this worker's PID, which marks the calls in setup that it owns
-        self._pending_byes = RecentlySeenMessages()  # see `has_pending_bye`
+        # arrival times by dialog key, oldest first; see `has_pending_bye`
+        self._pending_byes: dict[bytes, float] = {}
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -305,7 +306,7 @@ class CallTracker(DialogObserver):
             # the BYE's response decides whether the call ends
             dialog.bye_received_ms = dialog.store.wall_ms
             if get_u32(dialog.encoded_record, FLAGS_OFFSET) & KEEPALIVE_FLAGS:
-                self._pending_byes.add((dialog.key, b"BYE"), self.worker.now)
+                self._remember_pending_bye(dialog)
         elif (
             method in _SUBSCRIPTION_METHODS
             or dialog.is_live
@@ -573,18 +574,25 @@ class CallTracker(DialogObserver):
                 dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq
             )
 
+    def _remember_pending_bye(self, dialog: Dialog) -> None:
+        if len(self._pending_byes) >= _MAX_PENDING_BYES:
+            del self._pending_byes[next(iter(self._pending_byes))]
+        self._pending_byes[dialog.key] = self.worker.now
+
     def has_pending_bye(self, dialog: Dialog) -> bool:
         """Return True if a party's BYE has been forwarded and has no final response yet.
 
         This is tracked only for calls with keepalive pings or a session timer. If those fail
         meanwhile, the BYE must still determine the call's end time and reason.
         """
-        return self._pending_byes.contains((dialog.key, b"BYE"), self.worker.now)
+        received_at = self._pending_byes.get(dialog.key)
+        timeout_s = self.worker.transaction_layer.transaction_timeout_s
+        return received_at is not None and self.worker.now - received_at <= timeout_s
 
     def on_bye_response(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Handle a BYE's final response, and end the other leg if the call is bridged."""
         if status >= 200 and get_u32(dialog.encoded_record, FLAGS_OFFSET) & KEEPALIVE_FLAGS:
-            self._pending_byes.discard((dialog.key, b"BYE"))
+            self._pending_byes.pop(dialog.key, None)
         if (
             dialog.on_bye_response(cseq, status)
             and get_u32(dialog.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE

@@ -81,6 +81,7 @@ DIALOG_GONE_STATUSES = frozenset({408, 481})
 STATUS_NO_SUCH_DIALOG = 481
 STATUS_OK = 200
 _BYE_TO_LOCAL_UAS_DELAY_S = 0.1
+_PING_481_DELAY_S = 0.75  # enough for one retransmission of a BYE
 STATUS_REQUEST_PENDING = 491
 GLARE_STATUSES = frozenset({STATUS_REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
 GLARE_RETRY_S = 5
@@ -383,6 +384,7 @@ class InDialogSender:
             _END_REASON_BY_PING_METHOD[ping.method],
             sent_epoch,
         )
+        report = partial(self._delay_481, report)
         if timer is not None and headers:
             report = partial(self._on_refresh_result, record.key, ping.to_caller, report)
         result = None
@@ -393,6 +395,18 @@ class InDialogSender:
         self.send_in_dialog_request(
             record, leg, ping.to_caller, method, cseq, report, content, None, result
         )
+
+    def _delay_481(self, on_status: Callable[[int], None], status: int) -> None:
+        """Pass a ping's final status to `on_status`, but a 481 only after a short delay.
+
+        A party that has just hung up responds 481. Its BYE may have been overtaken or lost, and
+        should still determine the call's end.
+        """
+        if status != STATUS_NO_SUCH_DIALOG:
+            on_status(status)
+            return
+        callback = OneShotCallback(partial(on_status, status))
+        self.worker.transaction_layer.timers.start(self.worker.now, _PING_481_DELAY_S, callback, 0)
 
     def _on_refresh_result(
         self, key: bytes, to_caller: bool, on_status: Callable[[int], None], status: int

@@ -190,12 +190,18 @@ def test_call_end_time_is_that_of_bye_not_its_response(flow: Flow) -> None:
 @pytest.mark.parametrize("ping_failure", ["reply alice 481 OPTIONS", "reply bob 408 OPTIONS"])
 @pytest.mark.parametrize("steps", [["sweep", "bye alice"], ["bye alice", "sweep"]])
 def test_bye_that_crosses_a_ping_determines_the_end(flow: Flow, steps, ping_failure) -> None:
-    flow.run(["wait 30", *steps, "wait 2", ping_failure, "reply bob 200 BYE"])
+    flow.run(["wait 30", *steps, ping_failure, "wait 2", "reply bob 200 BYE"])
     (record,) = records(flow.world.dialog_table)
     assert record.end_reason == EndReason.DOWNSTREAM_BYE
     assert record.ended_ms - record.answered_ms == 30_000
     received = [(message.method, message.status) for message in flow.phones["alice"].received]
     assert [status for method, status in received if method == "BYE"] == [200]
+
+
+def test_bye_that_arrives_just_after_the_481_to_a_ping_determines_the_end(flow: Flow) -> None:
+    flow.run(["wait 30", "sweep", "reply alice 481 OPTIONS", "wait 0.5", "bye alice"])
+    flow.run(["wait 1", "reply bob 200 BYE"])
+    assert records(flow.world.dialog_table)[0].end_reason == EndReason.DOWNSTREAM_BYE
 
 
 def test_call_to_dead_callee_ends_at_callers_bye_not_at_ping_timeout(flow: Flow) -> None:
@@ -206,7 +212,7 @@ def test_call_to_dead_callee_ends_at_callers_bye_not_at_ping_timeout(flow: Flow)
 
 
 def test_failed_ping_ends_call_after_a_rejected_bye(flow: Flow) -> None:
-    flow.run(["wait 30", "sweep", "bye alice", "reply bob 500 BYE", "reply alice 481 OPTIONS"])
+    flow.run(["wait 30", "sweep", "bye alice", "reply bob 500 BYE", "reply alice 408 OPTIONS"])
     assert records(flow.world.dialog_table)[0].end_reason == EndReason.PING_TIMEOUT
 
 
@@ -439,7 +445,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_r
         flow.run(["wait 30", "sweep"])
     if was_away:
         cluster.set_sharing_tag_state(b"east", 7, is_active=True)
-    flow.run([f"reply {'alice' if is_requested else 'bob'} 481 OPTIONS"])
+    flow.run([f"reply {'alice' if is_requested else 'bob'} 481 OPTIONS", "wait 1"])
     assert (records(flow.world.dialog_table)[0].state == DialogState.CONFIRMED) == was_away
 
 
@@ -471,7 +477,7 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
 def test_options_sent_instead_of_reinvite_ping_has_same_end_reason(flow: Flow) -> None:
     """Neither party has sent SDP, so a re-INVITE would request an offer."""
     assert sent_by(flow, "wait 300") == ["alice <- OPTIONS", "bob <- OPTIONS"]
-    flow.run(["reply bob 481 OPTIONS"])
+    flow.run(["reply bob 481 OPTIONS", "wait 1"])
     assert records(flow.world.dialog_table)[0].end_reason == EndReason.REINVITE_PING_TIMEOUT
 
 

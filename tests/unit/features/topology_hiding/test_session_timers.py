@@ -113,7 +113,7 @@ def test_refresh_by_proxy_does_not_change_session(tmp_path, allow, method):
     assert (sent.method, sent.body) == (method, b"v=0" if method == "INVITE" else b"")
     values = [sent.headers(header) for header in (SESSION_EXPIRES, SUPPORTED)]
     assert values == [[b"600;refresher=uac"], [b"timer"]]
-    flow.run([f"reply bob 481 {method}"])
+    flow.run([f"reply bob 481 {method}", "wait 1"])
     assert f"({'ReINVITE ' * (not allow)}Ping Timeout" in flow.run(["calls"])[0]
 
 
