@@ -271,6 +271,7 @@ def test_outgoing_connect_times_out_after_four_seconds(handshakes) -> None:
             server.send(to, REQUEST % (1, 1))
             server.run_iterations(1)
             started_at, left = server.loop.now, []
+            server.now = started_at + 1
             server.run_iterations(1)
             for seconds in (3.5, 4.5):
                 server.loop.timers.fire_due(started_at + seconds)
