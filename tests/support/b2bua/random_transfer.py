@@ -87,6 +87,11 @@ class RandomTransfer(BlindTransfer):
         if "INVITE" in self.pending_methods(name):
             self.respond(name, 487)
 
+    def respond_to_all(self) -> None:
+        """Respond until no phone has a pending request."""
+        while pending := [name for name in self.phones if self.pending_methods(name)]:
+            self.respond(pending[0])
+
     def hang_up(self, name: str) -> None:
         """Send a BYE from phone `name` if it is in a call."""
         phone = self.phones[name]
@@ -156,8 +161,7 @@ class RandomTransfer(BlindTransfer):
         for name, bye in self.byes.items():
             self.send(self.phones[name], bye)
         for _ in range(5):
-            while pending := [name for name in self.phones if self.pending_methods(name)]:
-                self.respond(pending[0])
+            self.respond_to_all()
             self.advance(20)
             self.sweep_three_times()
 

@@ -23,11 +23,6 @@ class TransferToSlot(RandomTransfer):
         self.send(self.transferor, refer)
 
 
-def respond_to_all(harness) -> None:
-    while pending := [name for name in harness.phones if harness.pending_methods(name)]:
-        harness.respond(pending[0])
-
-
 def blind_transfer(directory):
     harness = RandomTransfer(directory, parking_slots)
     harness.respond("103")
@@ -42,7 +37,7 @@ def attended_transfer(directory):
 
 def second_transfer(directory):
     harness = RandomTransfer(directory, parking_slots)
-    respond_to_all(harness)
+    harness.respond_to_all()
     refer = harness.target.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>")
     harness.send(harness.target, refer)
     harness.advance(1)
@@ -52,7 +47,7 @@ def second_transfer(directory):
 
 def retrieval(directory):
     harness = TransferToSlot(directory, parking_slots)
-    respond_to_all(harness)
+    harness.respond_to_all()
     phone, sdp = harness.target, SDP_BY_PARTY["101"]
     harness.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp))
     harness.send(phone, phone.ack(phone.final_response()))
@@ -90,7 +85,7 @@ def let_transfer_finish(harness, answer: bytes) -> None:
         harness.advance(seconds)
         harness.sweep_three_times()
         harness.send(harness.carrier, answer)
-        respond_to_all(harness)
+        harness.respond_to_all()
 
 
 def parties_in_a_call(harness) -> set[str]:
