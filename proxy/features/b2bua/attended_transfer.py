@@ -105,7 +105,7 @@ def ask_transfer_target_for_sdp_offer(
     transferee_sdp: bytes,
     asserted_identity_line: bytes,
 ) -> bool:
-    """Have the transfer target of an attended transfer asked for its SDP.
+    """Request an SDP offer from the target of an attended transfer.
 
     The re-INVITE for that belongs to the consultation call, between transferor and target. The
     request is therefore stored in that call's dialog record, and its worker is notified. Return
