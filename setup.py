@@ -35,7 +35,7 @@ from setup_support.source_analysis import Project
 from setup_support.static_binding import bind_statically, find_static_bindings
 from workers.system.version import NEXT_RELEASE_VERSION, version_of_git_checkout
 
-PACKAGES = ("proxy", "sipherd", "workers")
+PACKAGES = ("converter", "proxy", "sipherd", "workers")
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
 # more CPU time. Modules that process each byte of a message get the full -O2.
 LIGHT_OPT_FLAGS = [

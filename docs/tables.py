@@ -14,9 +14,9 @@ from annotated_types import Ge, Le, MaxLen, MinLen
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from workers.convert.tables.differences import load_behaviour_differences
-from workers.convert.tables.functions import CONVERSION_BY_FUNCTION_NAME
-from workers.convert.tables.settings import CONVERSION_RULE_BY_SETTING
+from converter.tables.differences import load_behaviour_differences
+from converter.tables.functions import CONVERSION_BY_FUNCTION_NAME
+from converter.tables.settings import CONVERSION_RULE_BY_SETTING
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.script_tables import TableSettings

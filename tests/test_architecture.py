@@ -30,6 +30,7 @@ LAYERS = (
     ("proxy.routing",),
     ("workers",),
     ("sipherd",),
+    ("converter",),
 )
 RANK = {package: rank for rank, layer in enumerate(LAYERS) for package in layer}
 
@@ -109,10 +110,7 @@ EXCEPTIONS = {
     ("proxy.storage.statements", "sqlalchemy"): "as proxy.storage.schema",
     ("proxy.storage.statements", "proxy.dialog.rows"): "where a row of a dialog has its version",
     ("proxy.storage.statements", "proxy.registrar.rows"): "as proxy.dialog.rows",
-    ("workers.convert.runtime.values", "sipherd"): "for annotations that are copied into policies",
-    ("workers.convert.runtime.access", "sipherd"): "as workers.convert.runtime.values",
-    ("workers.convert.runtime.messages", "sipherd"): "as workers.convert.runtime.values",
-    ("workers.convert.runtime.routing", "sipherd"): "as workers.convert.runtime.values",
+    ("workers.cli.command_line", "converter.command"): "`sipherd convert` starts the converter",
 }
 # Fast paths that duplicate the general code; tests run both on the same messages.
 FAST_PATHS = {
@@ -146,7 +144,7 @@ def sources() -> list[Path]:
     """Return all source files of the product, sorted."""
     return sorted(
         path
-        for package in ("proxy", "sipherd", "workers")
+        for package in ("converter", "proxy", "sipherd", "workers")
         for path in (ROOT / package).rglob("*")
         if path.suffix in {".py", ".pyi", ".pyx", ".pxd"}
     )

@@ -150,14 +150,18 @@ def test_log_events_in_troubleshooting_guide_exist():
     explained = re.findall(r"^- (`.*?`): ", TROUBLE, re.MULTILINE)
     named = {event for line in explained for event in re.findall(r"`(.*?)`", line)}
     assert len(named) > 10
-    sources = [path for name in ("proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py")]
+    sources = [
+        path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py")
+    ]
     code = "".join(path.read_text() for path in sources)
     assert not [event for event in named if f'"{event}"' not in code]
 
 
 def test_rules_cited_in_code_exist_in_architecture():
     written = set(re.findall(r"^\*\*(R\d+) ", (ROOT / "ARCHITECTURE.md").read_text(), re.MULTILINE))
-    sources = [path for name in ("proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py*")]
+    sources = [
+        path for name in ("converter", "proxy", "workers") for path in ROOT.glob(f"{name}/**/*.py*")
+    ]
     texts = [path.read_text() for path in sources if path.suffix in {".py", ".pyx", ".pxd"}]
     named = {rule for text in texts for rule in re.findall(r"\bR[1-9]\d?\b", text)}
     assert named

@@ -101,7 +101,11 @@ def test_cdr_reference_has_exactly_the_fields_that_are_written():
 
 
 def test_source_cites_every_rfc_that_the_manual_lists():
-    files = [path for name in ("proxy", "workers") for path in (DOCS.parent / name).rglob("*.py")]
+    files = [
+        path
+        for name in ("converter", "proxy", "workers")
+        for path in (DOCS.parent / name).rglob("*.py")
+    ]
     citations = re.findall(r"RFCs? ?[\d, and]+", " ".join(path.read_text() for path in files))
     listed = re.findall(r"^\| ([\d, ]+) \|", (DOCS / "interop.md").read_text(), re.MULTILINE)
     numbers = set(re.findall(r"\d{4}", " ".join(listed)))

@@ -180,7 +180,7 @@ def test_file_names_are_not_generic():
 def test_only_listed_functions_sleep():
     sleeping = set()
     for path in PYTHON:
-        if named(path).partition("/")[0] not in {"proxy", "workers"}:
+        if named(path).partition("/")[0] not in {"converter", "proxy", "workers"}:
             continue
         if "sleep" not in path.read_text(encoding="utf-8"):
             continue

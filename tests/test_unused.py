@@ -11,7 +11,7 @@ from pathlib import Path
 
 from vulture import Vulture
 
-from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
+from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
 ROOT = Path(__file__).resolve().parent.parent
 # Functions with these decorators are called through them.
@@ -70,7 +70,7 @@ USED_BY_INDEX = re.compile(
 
 def emitted_helpers() -> set[str]:
     """Return the converter's run-time helpers that are named in the code that it generates."""
-    sources = (ROOT / "workers/convert").glob("*/*.py")
+    sources = (ROOT / "converter").glob("*/*.py")
     text = " ".join(path.read_text() for path in sources if path.parent.name != "runtime")
     return SOURCE_BY_HELPER_FUNCTION.keys() & re.findall(r"\w+", text)
 
@@ -78,7 +78,7 @@ def emitted_helpers() -> set[str]:
 def unused() -> set[str]:
     """Return the names that Vulture reports as unused or unreachable."""
     reader = Vulture(ignore_decorators=ENTRIES)
-    reader.scavenge([str(ROOT / "proxy"), str(ROOT / "workers")])
+    reader.scavenge([str(ROOT / package) for package in ("converter", "proxy", "workers")])
     others = [*ROOT.glob("proxy/**/*.pyx"), *ROOT.glob("workers/**/*.pyx"), ROOT / "docs/policy.md"]
     words = set(re.findall(r"\w+", " ".join(path.read_text() for path in others)))
     found = {each.name for each in reader.get_unused_code()} - words - emitted_helpers()

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from converter.command import run
+from converter.compare import comparison
+from converter.compare.isolated_network import run_isolated
+from converter.compare.scenarios import Scenario
 from tests.support.convert.oracle.cases import Case
 from tests.support.convert.oracle.original import fill_database, is_installed
-from workers.convert.command import run
-from workers.convert.compare import comparison
-from workers.convert.compare.isolated_network import run_isolated
-from workers.convert.compare.scenarios import Scenario
 
 SCRIPT = Path("/etc/kamailio/kamailio.cfg")
 PASSWORDS = ("WITH_MYSQL", "WITH_AUTH", "WITH_IPAUTH", "WITH_ALIASDB", "WITH_NAT")

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from converter.conversion import convert_script
 from loadtests.machine.ports import find_free_port
-from workers.convert.conversion import convert_script
 from workers.policy_kit import PolicyKit
 
 pytestmark = pytest.mark.skipif(not shutil.which("kamailio"), reason="kamailio is not installed")

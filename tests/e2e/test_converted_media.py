@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from converter.compare.isolated_network import run_isolated
+from converter.compare.scenarios import ScenarioPlayer
 from loadtests.nodes.rtpengine import Rtpengine
 from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import decode_dialog_record
@@ -21,8 +23,6 @@ from tests.support.convert.oracle.converted import (
     list_decisions,
 )
 from tests.support.convert.oracle.original import Results, call_label, is_installed, play_all
-from workers.convert.compare.isolated_network import run_isolated
-from workers.convert.compare.scenarios import ScenarioPlayer
 from workers.testing.policy_kit import PolicyKit
 
 RELAY_HOST, RELAY_PORT = "127.0.0.200", 2223

@@ -289,7 +289,7 @@ def convert_routing_script(
     script: Path, directory: Path, names: list[str], compare: str | None
 ) -> int:
     """Convert an OpenSIPS or Kamailio script to a policy and a configuration."""
-    from workers.convert.command import run as convert_script
+    from converter.command import run as convert_script
 
     return convert_script(script, directory, names, compare)
 

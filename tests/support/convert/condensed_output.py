@@ -8,8 +8,8 @@ from itertools import takewhile
 from pathlib import Path
 from textwrap import wrap
 
+from converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
 from tests.support.convert.conversion import METHOD_CHECK, REFUSAL, convert_text
-from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
 BOILERPLATE = (  # boilerplate present in every conversion
     '[listen]\ntcp = ["127.0.0.1:5060"]\nudp = ["127.0.0.1:5060"]\n\n',

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from workers.convert.conversion import ConversionResult, convert_script
+from converter.conversion import ConversionResult, convert_script
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script, run_script
 from workers.settings.script_lint import lint_script

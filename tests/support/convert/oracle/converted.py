@@ -7,20 +7,20 @@ import sqlite3
 from pathlib import Path
 from typing import Any
 
-from proxy.constants import TRANSPORT_NAMES
-from tests.support.convert.conversion import convert_text, lint_errors
-from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, SERVER, Case
-from tests.support.convert.oracle.original import call_label, fill_database
-from workers.convert.compare.message_diff import find_differences, format_messages_of_scenario_step
-from workers.convert.compare.scenarios import (
+from converter.compare.message_diff import find_differences, format_messages_of_scenario_step
+from converter.compare.scenarios import (
     TEST_USER_PASSWORD,
     CapturedMessage,
     ScenarioPlayer,
     ScenarioStep,
     TransportFlow,
 )
-from workers.convert.conversion import ConversionResult
-from workers.convert.output.report import VERDICT_NEEDS_DECISION
+from converter.conversion import ConversionResult
+from converter.output.report import VERDICT_NEEDS_DECISION
+from proxy.constants import TRANSPORT_NAMES
+from tests.support.convert.conversion import convert_text, lint_errors
+from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, SERVER, Case
+from tests.support.convert.oracle.original import call_label, fill_database
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit

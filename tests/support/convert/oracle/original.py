@@ -11,24 +11,24 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from proxy.errors import SipherdError
-from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, MAIN_ROUTE, SERVER, Case
-from workers.convert.compare.comparison import (
+from converter.compare.comparison import (
     SERVER_COMMAND_ARGUMENTS,
     find_opensips_modules,
     find_peer_addresses,
 )
-from workers.convert.compare.isolated_network import (
+from converter.compare.isolated_network import (
     SimulatedPeerSockets,
     run_isolated,
     running_server,
 )
-from workers.convert.compare.scenarios import (
+from converter.compare.scenarios import (
     PHONE_HOSTS,
     CapturedMessage,
     ScenarioPlayer,
     ScenarioStep,
 )
+from proxy.errors import SipherdError
+from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, MAIN_ROUTE, SERVER, Case
 
 ROOTS = (Path("/"), Path(sys.prefix) / "debian")  # ./test unpacks the database modules
 SCHEMAS = "standard auth_db alias_db permissions dialplan dispatcher domain group usrloc acc"
